@@ -36,8 +36,9 @@ async fn records(client: &Client, prefix: &str) -> Vec<BulkRecord> {
 }
 
 fn swapped_values_change_the_checksum(cluster: &Cluster) {
-    let scans =
-        || metric(&cluster.stores[0], r#"quorate_store_request_seconds_count{kind="raw_scan"}"#);
+    let scans = || {
+        metric(&cluster.stores[0], r#"quorate_store_requests_total{kind="raw_scan",outcome="ok"}"#)
+    };
     let sums =
         ["account/1\t100\naccount/2\t900\n", "account/1\t900\naccount/2\t100\n"].map(|text| {
             write(cluster, "accounts.tsv", text);
@@ -110,6 +111,10 @@ async fn an_import_never_extends_a_life(cluster: &Cluster, client: &Client) {
     let report = kv_json(cluster, "import t.tsv --verify", 0);
     assert_eq!([&report["records"], &report["expired"], &report["verified"]], [&json!(2); 3]);
     assert_eq!(kv(cluster, "export --prefix t/", 0), lines[1..3].concat() + "t/renewed\tnew\n");
+
+    write(cluster, "twice.tsv", &format!("t/expired\tpermanent\n{}", lines[0]));
+    kv(cluster, "import twice.tsv --verify", 0);
+    assert_eq!(client.get("t/expired").await.unwrap(), None, "the last line wins");
 
     // The earlier of the two times applies.
     kv(cluster, "import t.tsv --ttl 1h --verify", 0);

@@ -78,7 +78,7 @@ impl FromStr for AsOf {
 }
 
 /// Parses a time into Unix milliseconds. Applies the offset here, as `humantime` accepts only UTC.
-fn parse_rfc3339(text: &str) -> Option<u64> {
+pub(super) fn parse_rfc3339(text: &str) -> Option<u64> {
     let utc_ms = |text: String| {
         let time = humantime::parse_rfc3339(&text).ok()?;
         u64::try_from(time.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()

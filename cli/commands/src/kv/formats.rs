@@ -14,7 +14,6 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use quorate_client::KvPair;
 use quorate_client::bulk::BulkRecord;
 use quorate_proto::key;
 use quorate_proto::limits::{check_key, check_value};
@@ -200,8 +199,8 @@ impl<'a> TextRecord<'a> {
         text
     }
 
-    /// Decodes and validates the key and value.
-    pub(super) fn decode(self) -> Result<KvPair, BadLine> {
+    /// Decodes and validates the record.
+    pub(super) fn decode(self) -> Result<BulkRecord, BadLine> {
         let bytes = |text: Cow<'_, str>| match self.encoding.trim() {
             "" => Ok(text.into_owned().into_bytes()),
             "base64" => BASE64_STANDARD.decode(text.trim()).map_err(|_| BadLine::Base64),
@@ -210,7 +209,8 @@ impl<'a> TextRecord<'a> {
         let (key, value) = (bytes(self.key)?, bytes(self.value)?);
         check_key(&key)?;
         check_value(&value)?;
-        Ok((key.into(), value.into()))
+        let expires_ms = self.expires.as_deref().map(expiry::parse_time).transpose()?;
+        Ok(BulkRecord { key: key.into(), value: value.into(), expires_ms })
     }
 }
 
@@ -224,12 +224,14 @@ struct JsonRecord<'a> {
     value: &'a RawValue,
     #[serde(default)]
     encoding: Cow<'a, str>,
+    expires: Option<String>,
 }
 
 /// Parses one line of a JSON lines file.
-pub(super) fn parse_json(line: &str) -> Result<KvPair, BadLine> {
+pub(super) fn parse_json(line: &str) -> Result<BulkRecord, BadLine> {
     let invalid = |error: serde_json::Error| BadLine::Json(json_error(&error));
-    let JsonRecord { key, value, encoding } = serde_json::from_str(line).map_err(invalid)?;
+    let JsonRecord { key, value, encoding, expires } =
+        serde_json::from_str(line).map_err(invalid)?;
     if key.get().starts_with(['{', '[', 'n']) {
         return Err(BadLine::Json("the key is neither text nor a number".to_owned()));
     }
@@ -237,7 +239,7 @@ pub(super) fn parse_json(line: &str) -> Result<KvPair, BadLine> {
         return Err(BadLine::Base64);
     }
     let (key, value) = (json_text(key).map_err(invalid)?, json_text(value).map_err(invalid)?);
-    TextRecord { key: key.into(), value: value.into(), encoding, expires: None }.decode()
+    TextRecord { key: key.into(), value: value.into(), encoding, expires }.decode()
 }
 
 /// Returns the content of a string, and any other JSON as it is written, so that no number is

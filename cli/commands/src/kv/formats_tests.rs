@@ -30,3 +30,38 @@ fn formulas_are_escaped() {
     assert_eq!(encode(FileFormat::Tsv, b"=1", Formulas::Escape), r"k\t\\x3d1\n");
     assert_eq!(encode(FileFormat::Tsv, b"=1", Formulas::Allow), r"k\t=1\n");
 }
+
+#[test]
+fn only_an_expiring_record_has_a_mark() {
+    let record = |value: &'static [u8], expires_ms| BulkRecord {
+        key: "k".into(),
+        value: value.into(),
+        expires_ms,
+    };
+    let records = [
+        record(b"1", None),
+        record(b"2", Some(1_800_000_000_050)),
+        record(b"\xff", Some(u64::MAX - 1)),
+    ];
+    let lines = |format: FileFormat| {
+        let text =
+            String::from_utf8(format.encode(&records, false, Formulas::Escape).unwrap()).unwrap();
+        Vec::from_iter(text.lines().map(str::to_owned))
+    };
+    assert_eq!(lines(FileFormat::Tsv)[..2], ["k\t1", "k\t2\t\\expires=2027-01-15T08:00:00.050Z"]);
+    assert_eq!(
+        lines(FileFormat::Csv),
+        [
+            "k,1,",
+            "k,2,expires=2027-01-15T08:00:00.050Z",
+            "aw==,/w==,base64 expires=9999-12-31T23:59:59.999Z"
+        ]
+    );
+    assert_eq!(
+        lines(FileFormat::Jsonl)[..2],
+        [
+            r#"{"key":"k","value":"1"}"#,
+            r#"{"key":"k","value":"2","expires":"2027-01-15T08:00:00.050Z"}"#
+        ]
+    );
+}

@@ -108,6 +108,15 @@ pub enum BadLine {
     /// The encoding is unknown.
     #[error("the `encoding` field is neither empty nor base64")]
     Encoding,
+    /// The expiry time cannot be parsed.
+    #[error("bad expiry time: write RFC 3339 with a zone, such as 2027-01-31T09:30:05Z")]
+    Expiry,
+    /// A record with an expiry time would become a transactional key.
+    #[error(
+        "has an expiry time, but transactional keys cannot expire: import it without --txn, or \
+         remove the time to keep the key forever"
+    )]
+    ExpiringTxnKey,
     /// The record is marked as base64 but cannot be decoded.
     #[error("key or value is not base64: the `encoding` field applies to both")]
     Base64,

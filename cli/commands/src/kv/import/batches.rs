@@ -30,7 +30,7 @@ pub(super) enum ImportEvent {
     Batch(Vec<BulkRecord>, u64),
     /// An invalid line, with its number.
     Bad(u64, BadLine),
-    /// A record replaces an earlier one of the file.
+    /// A record of the next batch replaces an earlier one of the file.
     Repeat(Repeat),
     /// Reading the file failed.
     ReadError(ReadError),
@@ -38,7 +38,7 @@ pub(super) enum ImportEvent {
 
 /// A key that occurs again in a file of keys and values.
 pub(super) struct Repeat {
-    key: Bytes,
+    pub(super) key: Bytes,
     line: u64,
     first_line: u32,
 }
@@ -49,6 +49,8 @@ pub(super) struct Findings {
     pub(super) bad_lines: u64,
     /// The number of records that replace an earlier one.
     pub(super) repeats: u64,
+    /// The number of records that were skipped because they had expired.
+    pub(super) expired: u64,
 }
 
 impl Findings {

@@ -38,7 +38,7 @@ pub(super) struct Dialect {
     /// The encoding if it is not UTF-8, such as windows-1252
     #[arg(long, value_name = "NAME", value_parser = parse_encoding)]
     pub(super) encoding: Option<&'static Encoding>,
-    /// Whether the records become transactional keys, so that those of etcd are bad lines.
+    /// Whether the records become transactional keys, which cannot expire or belong to etcd.
     #[arg(skip)]
     pub(super) is_transactional: bool,
 }

@@ -8,6 +8,7 @@ use tokio::sync::mpsc;
 use super::batches::{Findings, ImportEvent};
 use super::{ImportArgs, display_name, read_failure};
 use crate::exit::{CliFailure, CliResult, Code};
+use crate::kv::expiry;
 use crate::kv::progress::FileProgress;
 use crate::output::{self, Format};
 
@@ -40,13 +41,19 @@ pub(super) async fn check(
             }
         }
     }
-    let Findings { bad_lines, repeats } = findings;
+    let Findings { bad_lines, repeats, .. } = findings;
     let records = progress.records();
     drop(progress);
     let text = match args.output_args.format() {
         Format::Json => {
-            let first =
-                Vec::from_iter(first.iter().map(|it| output::json_pair(&it.key, Some(&it.value))));
+            let show = |record: &BulkRecord| {
+                let mut object = output::json_pair(&record.key, Some(&record.value));
+                if let Some(expires_ms) = record.expires_ms {
+                    object["expires"] = json!(expiry::format_time(expires_ms));
+                }
+                object
+            };
+            let first = Vec::from_iter(first.iter().map(show));
             json!({
                 "dry_run": true, "records": records, "bad_lines": bad_lines,
                 "repeated_keys": repeats, "first": first,
@@ -54,10 +61,11 @@ pub(super) async fn check(
             .to_string()
         }
         Format::Table | Format::Plain => {
-            let first: String = first
-                .iter()
-                .map(|it| key::display(&it.key) + "\t" + &key::display(&it.value) + "\n")
-                .collect();
+            let show = |BulkRecord { key, value, expires_ms }: &BulkRecord| {
+                let suffix = expiry::tsv_suffix(*expires_ms);
+                format!("{}\t{}{suffix}\n", key::display(key), key::display(value))
+            };
+            let first: String = first.iter().map(show).collect();
             let records = output::plural(records, "record");
             let bad_lines = output::plural(bad_lines, "bad line");
             let repeats = findings.describe_repeats();

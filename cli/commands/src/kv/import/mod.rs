@@ -21,6 +21,7 @@ mod dialect;
 mod dry_run;
 mod header;
 mod pairs;
+mod raw;
 mod record_keys;
 mod records;
 mod rows;
@@ -78,7 +79,8 @@ pub(crate) struct ImportArgs {
     dry_run: bool,
     #[command(flatten)]
     dialect: Dialect,
-    /// Expire each key this long after it is written: seconds, or 15m, 1h30m, 7d [default: never]
+    /// Expire each key this long after it is written, or earlier if the file says so: seconds, or
+    /// 15m, 1h30m, 7d
     #[arg(long, value_name = "TIME", allow_negative_numbers = true, conflicts_with = "txn",
           value_parser = super::write::parse_ttl)]
     ttl: Option<Duration>,
@@ -183,7 +185,7 @@ pub(super) async fn import(mut args: ImportArgs, cluster: &LazyClient) -> CliRes
     let started_at = Instant::now();
     let findings =
         load(client, target, events, &options, timeout, in_flight, &mut progress).await?;
-    let Findings { bad_lines, repeats } = findings;
+    let Findings { bad_lines, repeats, expired } = findings;
     let (records, seconds, rate) = (progress.records(), progress.seconds(), progress.rate());
     drop(progress);
 
@@ -214,7 +216,7 @@ pub(super) async fn import(mut args: ImportArgs, cluster: &LazyClient) -> CliRes
     let text = match args.output_args.format() {
         Format::Json => json!({
             "records": records, "bad_lines": bad_lines, "repeated_keys": repeats, "seconds": seconds,
-            "records_per_second": rate, "verified": verified,
+            "records_per_second": rate, "expired": expired, "verified": verified,
         })
         .to_string(),
         Format::Table | Format::Plain => {
@@ -223,10 +225,15 @@ pub(super) async fn import(mut args: ImportArgs, cluster: &LazyClient) -> CliRes
             } else {
                 format!(", {bad_lines} bad lines skipped")
             };
+            let expired = if expired == 0 {
+                String::new()
+            } else {
+                format!(", {} skipped", output::plural(expired, "expired record"))
+            };
             let read_back =
                 verified.map_or_else(String::new, |count| format!(", {count} read back and equal"));
             format!(
-                "imported {} in {seconds:.1} s ({}/s){skipped}{}{read_back}",
+                "imported {} in {seconds:.1} s ({}/s){skipped}{expired}{}{read_back}",
                 output::plural(records, "record"),
                 output::count(rate),
                 findings.describe_repeats()
@@ -301,6 +308,7 @@ async fn load(
     };
     let mut writing = FuturesUnordered::new();
     let mut findings = Findings::default();
+    let mut repeated = HashSet::new();
     loop {
         // Keep writing while the input stalls: a commit that is not polled would hold its locks.
         let event = tokio::select! {
@@ -314,7 +322,7 @@ async fn load(
         let Some(event) = event else { break };
         match event {
             // Already written by an earlier run.
-            ImportEvent::Batch(_, position) if position <= in_flight.position => {}
+            ImportEvent::Batch(_, position) if position <= in_flight.position => repeated.clear(),
             ImportEvent::Batch(records, position) => {
                 while writing.len() >= usize::from(options.concurrency)
                     || in_flight.shares_key_with(&records)
@@ -324,7 +332,8 @@ async fn load(
                 }
                 let id = in_flight.add(&records, position);
                 let timer = StallTimer::new(timeout.map(|timeout| timeout.max(retry_timeout)));
-                writing.push(write(client.clone(), target, records, id, &retries, timer));
+                let repeated = std::mem::take(&mut repeated);
+                writing.push(write(client.clone(), target, records, repeated, id, &retries, timer));
             }
             ImportEvent::Bad(number, why) => {
                 findings.bad_lines += 1;
@@ -343,6 +352,7 @@ async fn load(
             }
             ImportEvent::Repeat(repeat) => {
                 findings.add_repeat(&repeat, &display_name(&options.file), progress);
+                repeated.insert(repeat.key);
             }
             ImportEvent::ReadError(error) => {
                 while let Some(done) = writing.next().await {
@@ -356,7 +366,7 @@ async fn load(
         finish_batch(done, &mut writing, &mut in_flight, progress).await?;
     }
     in_flight.checkpoint.remove();
-    Ok(findings)
+    Ok(Findings { expired: in_flight.expired, ..findings })
 }
 
 /// Describes an `error` in reading the file at `path`, after this many `records` were written.
@@ -369,6 +379,8 @@ fn read_failure(error: &ReadError, path: &Path, records: u64) -> CliFailure {
 struct WrittenBatch {
     id: u64,
     records: u64,
+    /// The number of further records, which had expired.
+    expired: u64,
 }
 
 /// Records a written batch, or ends the import with the failure of `done`.
@@ -398,6 +410,7 @@ async fn finish_batch(
         }
     };
     in_flight.remove(done.id);
+    in_flight.expired += done.expired;
     progress.advance(done.records, in_flight.written_offset());
     Ok(())
 }
@@ -416,6 +429,7 @@ async fn write(
     client: Client,
     target: Target,
     records: Vec<BulkRecord>,
+    repeated: HashSet<Bytes>,
     id: u64,
     retries: &Retries,
     mut timer: StallTimer,
@@ -426,10 +440,15 @@ async fn write(
     let mut _own_turn = None;
     let mut may_have_written = false;
     loop {
-        let attempt = write_once(&client, target, records.clone(), &mut may_have_written);
-        let Err(error) = timer.attempt(attempt).await? else {
-            *retries.progress_at.lock() = Instant::now();
-            return Ok(WrittenBatch { id, records: records.len() as u64 });
+        let attempt =
+            write_once(&client, target, records.clone(), &repeated, &mut may_have_written);
+        let error = match timer.attempt(attempt).await? {
+            Ok(expired) => {
+                *retries.progress_at.lock() = Instant::now();
+                let records = (records.len() - expired) as u64;
+                return Ok(WrittenBatch { id, records, expired: expired as u64 });
+            }
+            Err(error) => error,
         };
         let is_retried = should_retry(&error) && has_time();
         let failure = CliFailure::from(error);
@@ -446,21 +465,22 @@ async fn write(
     }
 }
 
-/// Makes one attempt. Sets `has_committed` once a part of a transactional batch has committed.
+/// Makes one attempt, and returns the number of expired records. Sets `has_committed` once a part of a
+/// transactional batch has committed.
 async fn write_once(
     client: &Client,
     target: Target,
     mut records: Vec<BulkRecord>,
+    repeated: &HashSet<Bytes>,
     has_committed: &mut bool,
-) -> TxnResult<()> {
-    let pairs = || Vec::from_iter(records.iter().map(|it| (it.key.clone(), it.value.clone())));
-    match (target.kind, target.ttl) {
-        (KvKind::Raw, None) => Ok(client.batch_put(pairs()).await?),
-        (KvKind::Raw, Some(ttl)) => Ok(client.batch_put_with_ttl(pairs(), ttl).await?),
-        (KvKind::Transactional, _) => {
+) -> TxnResult<usize> {
+    match target.kind {
+        KvKind::Raw => Ok(raw::write(client, records, repeated, target.ttl).await?),
+        KvKind::Transactional => {
             records.sort_unstable_by(|one, other| one.key.cmp(&other.key));
             let client = client.awaiting_lock_release();
-            client.load_transactional_observed(&records, || *has_committed = true).await
+            client.load_transactional_observed(&records, || *has_committed = true).await?;
+            Ok(0)
         }
     }
 }
@@ -481,6 +501,8 @@ struct InFlight {
     /// The keys of each batch, by its starting offset, which serves as its id.
     batches: BTreeMap<u64, Vec<Bytes>>,
     checkpoint: FileCheckpoint,
+    /// The number of expired records in the batches that have ended.
+    expired: u64,
 }
 
 impl InFlight {

@@ -1,10 +1,11 @@
 //! Reads the rows of a file of keys and values, such as an export.
 
-use quorate_client::KvPair;
+use quorate_client::bulk::BulkRecord;
 
 use super::header::{Header, list};
 use super::rows::{Cell, ReadError};
 use super::tables::Fields;
+use crate::kv::expiry::{self, CSV_MARK, TSV_MARK};
 use crate::kv::formats::{FileFormat, TextRecord, parse_json};
 use crate::kv::lines::{BadLine, NAME_THE_KEY, excerpt, is_name, unescape};
 
@@ -35,7 +36,7 @@ impl PairColumns {
             let encoding = header.position("encoding");
             return Ok(Self { header: Some(header), key, value, encoding, ..columns });
         }
-        if columns.is_tsv && !has_third_cell(first) {
+        if columns.is_tsv && !has_third_cell(split_expiry(first).0) {
             return Ok(columns);
         }
         let other_readings = if columns.is_tsv {
@@ -72,7 +73,8 @@ impl PairColumns {
             && (self.encoding.is_none() || find("encoding").is_some())
     }
 
-    pub(super) fn pair(&self, cells: &[Cell<'_>]) -> Result<KvPair, BadLine> {
+    pub(super) fn record(&self, cells: &[Cell<'_>]) -> Result<BulkRecord, BadLine> {
+        let (cells, time) = if self.is_tsv { split_expiry(cells) } else { (cells, None) };
         match &self.header {
             Some(header) => {
                 header.check(cells, self.key.max(self.value) + 1)?;
@@ -89,15 +91,17 @@ impl PairColumns {
         let encoding =
             self.encoding.and_then(|at| cells.get(at)).map_or("", |cell| cell.text.trim());
         if self.is_tsv && encoding.is_empty() {
-            return unescape(key, value);
+            let (key, value) = unescape(key, value)?;
+            let expires_ms = time.map(expiry::parse_time).transpose()?;
+            return Ok(BulkRecord { key, value, expires_ms });
         }
-        TextRecord {
-            key: key.into(),
-            value: value.into(),
-            encoding: encoding.into(),
-            expires: None,
-        }
-        .decode()
+        let (encoding, time) = match encoding.split_once(CSV_MARK) {
+            Some((encoding, time)) => (encoding, Some(time)),
+            None => (encoding, time),
+        };
+        let expires = time.map(str::to_owned);
+        TextRecord { key: key.into(), value: value.into(), encoding: encoding.into(), expires }
+            .decode()
     }
 
     fn check_without_header(&self, cells: &[Cell<'_>]) -> Result<(), BadLine> {
@@ -113,15 +117,24 @@ impl PairColumns {
     }
 }
 
+/// Splits a row of TSV into its other cells and its expiry time, which follows the key and the value.
+fn split_expiry<'a, 'b>(cells: &'a [Cell<'b>]) -> (&'a [Cell<'b>], Option<&'a str>) {
+    let last = cells.iter().rposition(|cell| !cell.text.is_empty()).filter(|at| *at >= 2);
+    let split =
+        last.and_then(|at| Some((&cells[..at], Some(cells[at].text.strip_prefix(TSV_MARK)?))));
+    split.unwrap_or((cells, None))
+}
+
 fn has_third_cell(cells: &[Cell<'_>]) -> bool {
     cells.iter().skip(2).any(|cell| !cell.text.is_empty())
 }
 
 /// Parses a line of JSON. The error for a record of a table lists its fields.
-pub(super) fn parse_object(line: &str) -> Result<KvPair, BadLine> {
+pub(super) fn parse_object(line: &str) -> Result<BulkRecord, BadLine> {
     parse_json(line).map_err(|why| {
         let fields: Fields<'_> = serde_json::from_str(line).unwrap_or_default();
-        let is_known = |name: &String| ["key", "value", "encoding"].contains(&name.as_str());
+        let is_known =
+            |name: &String| ["key", "value", "encoding", "expires"].contains(&name.as_str());
         if fields.keys().all(is_known) { why } else { BadLine::OtherFields(list(fields.keys())) }
     })
 }

@@ -87,8 +87,8 @@ impl Parser<'_> {
                 number - 1
             )));
         }
-        let pair = fault.map_or_else(|| self.pair(&cells), Err);
-        let mut record = pair.and_then(|pair| self.record(pair));
+        let parsed = fault.map_or_else(|| self.parse(&cells), Err);
+        let mut record = parsed.and_then(|record| self.complete(record));
         let mut repeats = None;
         if let Ok(BulkRecord { key, .. }) = &record
             && let Some(first) = self.seen.insert(key, number)
@@ -127,19 +127,23 @@ impl Parser<'_> {
         Ok(is_header)
     }
 
-    fn pair(&self, cells: &[Cell<'_>]) -> Result<KvPair, BadLine> {
+    fn parse(&self, cells: &[Cell<'_>]) -> Result<BulkRecord, BadLine> {
+        let permanent = |(key, value): KvPair| BulkRecord { key, value, expires_ms: None };
         let keys = &self.dialect.keys;
         match &self.layout {
             Layout::Unknown => Err(BadLine::NoTab),
-            Layout::Pairs(columns) => columns.pair(cells),
-            Layout::Table(columns) => columns.pair(cells),
-            Layout::Objects if keys.is_table() => tables::parse_object(&cells[0].text, keys),
+            Layout::Pairs(columns) => columns.record(cells),
+            Layout::Table(columns) => columns.pair(cells).map(permanent),
+            Layout::Objects if keys.is_table() => {
+                tables::parse_object(&cells[0].text, keys).map(permanent)
+            }
             Layout::Objects => pairs::parse_object(&cells[0].text),
         }
     }
 
     /// Adds the prefix to a key, and checks that the record can be stored.
-    fn record(&self, (key, value): KvPair) -> Result<BulkRecord, BadLine> {
+    fn complete(&self, record: BulkRecord) -> Result<BulkRecord, BadLine> {
+        let BulkRecord { key, value, expires_ms } = record;
         let key = match &self.dialect.keys.prefix {
             Some(prefix) => [&prefix[..], &key].concat().into(),
             None => key,
@@ -149,7 +153,10 @@ impl Parser<'_> {
         if self.dialect.is_transactional && etcd_keys::is_reserved(&key) {
             return Err(BadLine::EtcdKey);
         }
-        Ok(BulkRecord { key, value, expires_ms: None })
+        if self.dialect.is_transactional && expires_ms.is_some() {
+            return Err(BadLine::ExpiringTxnKey);
+        }
+        Ok(BulkRecord { key, value, expires_ms })
     }
 }
 

@@ -72,6 +72,7 @@ fn any_export_is_read_back_without_flags() {
         "-1+2",
         "\t=1",
         "a;=1",
+        "1\t\\expires=2027-01-31T09:30:05Z",
     ];
     let record = |key: &Bytes, value: &Bytes| BulkRecord {
         key: key.clone(),
@@ -83,6 +84,8 @@ fn any_export_is_read_back_without_flags() {
     let mut records: Vec<_> =
         keys.flat_map(|key| texts.iter().map(move |value| record(key, value))).collect();
     records.extend((0..=255).map(|byte| Bytes::from(vec![byte])).map(|it| record(&it, &it)));
+    let expiring = |record| BulkRecord { expires_ms: Some(1_800_000_000_250), ..record };
+    records.extend(records.clone().into_iter().map(expiring));
     for format in [FileFormat::Tsv, FileFormat::Csv, FileFormat::Jsonl] {
         // Each record is also the first of a file, from which the format is detected.
         for records in records.chunks(1).chain([&records[..]]) {
@@ -270,5 +273,20 @@ fn json_is_stored_as_it_is_written() {
         ("{", "1: EOF while parsing…"),
     ] {
         check("- --key id", text, &[why]);
+    }
+}
+
+#[test]
+fn only_a_marked_and_valid_time_is_an_expiry() {
+    let time = "2027-01-31T09:30:05Z";
+    for cell in [time.to_owned(), format!("expires={time}"), format!(r"\\expires={time}")] {
+        check("-", format!("a\t1\nb\t2\t{cell}\n"), &["a=1", "2: a TAB too many…"]);
+    }
+    for text in [
+        "\na\t1\t\\expires=\n",
+        "key,value,encoding\na,1,expires=2027-01-31T09:30:05\n",
+        "\n{\"key\":\"a\",\"value\":\"1\",\"expires\":\"1800000000\"}\n",
+    ] {
+        check("-", text, &["2: bad expiry time…"]);
     }
 }
