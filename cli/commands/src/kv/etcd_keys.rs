@@ -30,28 +30,3 @@ pub(super) fn is_within(range: &KeyRange) -> bool {
 pub(crate) fn check_write(key: &[u8]) -> CliResult {
     if is_reserved(key) { Err(CliFailure::error(RESERVED)) } else { Ok(()) }
 }
-
-/// Returns the parts of a range of transactional keys that a read sees, in key order.
-pub(super) fn visible_parts(range: KeyRange) -> Vec<KeyRange> {
-    if is_within(&range) { vec![range] } else { range.holes([&layout::all()]).collect() }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_range_within_the_prefix_sees_the_gateways_records() {
-        let range = |start: &'static str, end: &'static str| KeyRange::new(start, end);
-        for (selected, visible) in [
-            (range("", ""), vec![range("", "__etcd/"), range("__etcd0", "")]),
-            (range("A", "z"), vec![range("A", "__etcd/"), range("__etcd0", "z")]),
-            (range("__etcd/k/", ""), vec![range("__etcd0", "")]),
-            (range("A", "__etcd/m"), vec![range("A", "__etcd/")]),
-            (range("a", "z"), vec![range("a", "z")]),
-            (range("__etcd/", "__etcd0"), vec![range("__etcd/", "__etcd0")]),
-        ] {
-            assert_eq!(visible_parts(selected), visible);
-        }
-    }
-}

@@ -180,7 +180,7 @@ pub(crate) async fn has_keys(client: &Client, kind: KeyKind, keys: &KeyRange) ->
         let KeyRange { start, end } = kind.range(keys);
         return Ok(!client.scan_keys(start, end, 1).await?.is_empty());
     }
-    for KeyRange { start, end } in etcd_keys::visible_parts(kind.stored_range(keys)) {
+    for KeyRange { start, end } in quorate_client::sparing_etcd(kind.stored_range(keys)) {
         if client.first_txn_key(start, end).await?.is_some() {
             return Ok(true);
         }

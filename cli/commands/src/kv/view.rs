@@ -10,7 +10,6 @@ use quorate_client::{
 use quorate_proto::KeyRange;
 
 use super::as_of::{AsOf, check_retained};
-use super::etcd_keys;
 use super::kind::{KindArgs, KvKind};
 use crate::exit::CliResult;
 
@@ -129,7 +128,7 @@ impl ReadView {
     }
 
     /// Returns the first `limit` pairs of a range, or the last ones in descending order. Leaves out
-    /// [etcd's keys](etcd_keys).
+    /// [etcd's keys](super::etcd_keys).
     pub(super) async fn scan(
         &self,
         range: KeyRange,
@@ -138,7 +137,7 @@ impl ReadView {
     ) -> CliResult<Vec<KvPair>> {
         let mut parts = match self.source {
             Source::Raw => vec![range],
-            Source::Snapshot(_) | Source::Transaction(_) => etcd_keys::visible_parts(range),
+            Source::Snapshot(_) | Source::Transaction(_) => quorate_client::sparing_etcd(range),
         };
         if reverse {
             parts.reverse();
