@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Prints Debian's package index as KEY TAB VALUE lines, as sample data for `quorate kv import`.
 # One line for each field of each package (`debian/bash/Version<TAB>5.2.15-2+b2`), in the order of
-# the index. Backslashes, tabs and newlines are escaped as in all keys and values.
+# the index. Backslashes, tabs, newlines and a leading double quote are escaped as in an export.
 #   scripts/dataset.sh > packages.tsv
 #   scripts/dataset.sh --fields Version,Depends,Description > packages.tsv
 set -euo pipefail
@@ -37,6 +37,7 @@ apt-cache dumpavail | LC_ALL=C awk -v fields="$fields" '
         gsub(/\t/, "\\x09", text)
         gsub(/\r/, "\\x0d", text)
         gsub(/\n/, "\\x0a", text)
+        sub(/^"/, "\\x22", text)
         return text
     }
     # Prints the most recent field, with its continuation lines.

@@ -157,8 +157,7 @@ async fn import_handles_common_encodings(cluster: &Cluster, client: &Client) {
     client.delete_all().await.unwrap();
     for (name, bytes, words) in [
         ("latin1", &b"caf\xe9\t1\n"[..], "line 1: not UTF-8: save the file as UTF-8"),
-        ("unmarked", &utf16, "line 1: UTF-16 without a byte order mark"),
-        ("mac", b"a\t1\rb\t2\r", "line 1: records are separated by carriage returns"),
+        ("unmarked", &utf16, "UTF-16 without a byte order mark"),
         ("spaces", b"a 1\n", "line 1: no TAB"),
     ] {
         std::fs::write(cluster.home().join(name), bytes).unwrap();

@@ -214,8 +214,9 @@ enum Kv {
     Watch(watch::WatchArgs),
     /// Load TSV, CSV or JSON lines from a file, or from stdin with -; --key loads any table
     ///
-    /// A file of keys and values needs no flag. `kv export` writes all three formats, and `kv scan -o
-    /// plain` writes TSV. A key that occurs more than once is reported, and its last line wins.
+    /// A file of keys and values needs no flag. `kv export` writes all three formats. `kv scan -o plain`
+    /// writes TSV, which needs --keep-quotes if a key or value starts with a double quote. A key that
+    /// occurs more than once is reported, and its last line wins.
     ///
     /// With --key, the cells of CSV and TSV become JSON strings. A line whose key is missing or
     /// repeated is reported and skipped.

@@ -211,6 +211,7 @@ fn no_cell_is_dropped_and_no_header_is_stored() {
     check("-", "key,value\na,1\nKey,Value\nb,2\n", &["a=1", "3: repeats the header…", "b=2"]);
     check("-", "a\t1\nkey\tvalue\n", &["a=1", "2: could be a header…"]);
     check("-", "a\t1\nvalue\tkey\n2\tb\n", &["a=1", "line 2: a header with key and value…"]);
+    check("- --skip 2", "key,value\na,1\n\u{feff}value,key\n2,b\n", &["b=2"]);
     check("-", "key, value\na, 1\nb,\" 2\"\n", &["2: spaces around ` 1`…", "b= 2"]);
     check("-", "key,value\na, 1\n", &["a= 1"]);
     check("- --key a", "a\n1 \n\"2 \"\n", &["2: spaces around `1 `…", r#"2 ={"a":"2 "}"#]);

@@ -19,6 +19,7 @@ use crate::kv::text::decoded;
 /// Maximum bytes read in search of the first line. Enough to reach the TAB after the longest key.
 const HEAD_BYTES: u64 = 64 << 10;
 const BUFFER_BYTES: usize = 256 << 10;
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// The reason why the rest of a file is not read. The message follows the file's name.
 #[derive(Debug, Error)]
@@ -95,6 +96,11 @@ impl<'a> FileText<'a> {
         let mut position = 0;
         for _ in 0..skip {
             position += read_line(source.by_ref().take(MAX_LINE_BYTES as u64))?.len() as u64;
+        }
+        // The skipped lines may be those of another file, to which this one was appended.
+        if source.fill_buf()?.starts_with(BYTE_ORDER_MARK) {
+            source.consume(BYTE_ORDER_MARK.len());
+            position += BYTE_ORDER_MARK.len() as u64;
         }
 
         let mut head = Vec::new();
