@@ -161,14 +161,15 @@ async fn commands_note_keys_of_another_kind_and_only_those() {
     let shown = json_of(&cluster, "region show --txn --key application/cart/5");
     let (region, store) = (shown["region"].as_str().unwrap(), cluster.store_ids()[0]);
     let export = format!("region export {region} --from {store}");
-    await_note(&cluster, &export, "add --txn");
-    client.delete("application/page/5").await.unwrap();
     until("the export of no raw key fails", RECOVERY_TIMEOUT, || {
         let output = sh(&cluster, &format!("$Q {export}"));
         if output.code == 0 { Err(format!("{output:?}")) } else { Ok(output) }
     })
     .assert_fails(1, &["add --txn", "--raw-keys"]);
     assert_eq!(notes(&cluster, &format!("{export} --raw-keys")), "");
+    // This raw key lies in the same region.
+    client.put(encode(b"application/cart/5"), "v").await.unwrap();
+    await_note(&cluster, &export, "add --txn");
 
     // Without a store the notes are missing, and nothing else.
     cluster.stores[0].kill();
