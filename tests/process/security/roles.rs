@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use quorate_client::{Error, Isolation, Transaction, prefix};
+use quorate_client::{Error, Transaction, prefix};
 use quorate_proto::wire::kvrpcpb::*;
 use quorate_proto::wire::pdpb::{GetMembersRequest, pd_client::PdClient};
 use quorate_proto::wire::peer::peer_client::PeerClient;
@@ -378,11 +378,14 @@ async fn a_starving_transaction_reserves_a_key_that_it_may_only_read(
 ) {
     let body = |txn: Transaction| async move {
         txn.get("news/offer").await?;
+        // One request validates both ranges, although the keys between them are not readable.
+        txn.scan("news/x", "news/y", 1).await?;
+        txn.scan("shop/x", "shop/y", 1).await?;
         crate::transactions::serializable::change_unless_reserved(admin, "news/offer").await;
         txn.put("shop/bill", "paid")?;
         // A body may commit by itself, to learn its commit timestamp.
         txn.commit().await
     };
-    let shop = shop.with_isolation(Isolation::Serializable).awaiting_lock_release();
+    let shop = shop.awaiting_lock_release();
     shop.transaction(body).await.unwrap();
 }
