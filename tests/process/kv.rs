@@ -143,7 +143,8 @@ fn watch_resumes_from_its_revision(cluster: &Cluster) {
         ("put\tw/a\t\\x1b\n".to_owned(), Some(0))
     );
     let event: Value = serde_json::from_str(&range.expect("\n")).unwrap();
-    assert_eq!((&event["event"], &event["key"]), (&json!("put"), &json!("w/a")));
+    let fields = json!([event["event"], event["encoding"], event["key"], event["value"]]);
+    assert_eq!(fields, json!(["put", "base64", "dy9h", "Gw=="]));
     range.signal(Signal::KILL);
     kv(cluster, "put x 1", 0);
     prefix.signal(Signal::INT).expect("--revision ");
