@@ -51,7 +51,7 @@ pub(crate) struct WatchArgs {
     kind: KindArgs,
     #[command(flatten)]
     feed: FeedArgs,
-    /// Exit after this many events, or with --txn after this many commits
+    /// Exit after this many events (with --txn: commits)
     #[arg(long, value_name = "COUNT")]
     limit: Option<u64>,
     #[command(flatten)]
