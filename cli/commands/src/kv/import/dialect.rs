@@ -28,7 +28,7 @@ pub(super) struct Dialect {
     /// Take all double quotes as text
     #[arg(long, conflicts_with = "unquote")]
     keep_quotes: bool,
-    /// The file has no header: every row is KEY,VALUE, or with --format tsv KEY TAB VALUE
+    /// Every row is KEY,VALUE, or with --format tsv KEY TAB VALUE
     #[arg(long)]
     pub(super) no_header: bool,
     /// Skip this many lines, such as a title above the header
@@ -65,7 +65,9 @@ impl Dialect {
             let message = format!("has nothing after line {}: check --skip", self.skip);
             return Err(ReadError::Refused(message));
         }
-        let delimiter = if self.no_header { b',' } else { self.delimiter(first) };
+        // A record, unlike a header, may have any other delimiter in its value.
+        let delimiter =
+            if self.no_header && first.contains(',') { b',' } else { self.delimiter(first) };
         let format = self.format.map_or_else(|| self.detect(first, delimiter, by_name), Ok)?;
         let element = first.trim().strip_prefix('[').map(str::trim_start);
         let is_json = self.format.map_or(!first.contains('\t'), |it| it == FileFormat::Jsonl);

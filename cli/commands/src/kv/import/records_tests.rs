@@ -195,6 +195,8 @@ fn a_header_with_tabs_names_the_columns() {
     check("-", "A title\nvalue\tkey\n1\ta\n", &["1: no TAB…", "a=1"]);
     check("- --format tsv --no-header", "key\tvalue\nvalue\tkey\n", &["key=value", "value=key"]);
     check("- --no-header", "a\t1,2\n", &["has a TAB in its first key…"]);
+    check("- --no-header", "a;1\nb;2,5\n", &["a=1", "b=2,5"]);
+    check("- --no-header", "a,1;2;3\n", &["a=1;2;3"]);
     check("tabs.csv", "a\t1,2\n", &["a=1,2"]);
     // CSV with TABs has quotes and base64 instead of escapes.
     check("a.csv", "value\tkey\n\"\\\t\"\ta\n", &[r"a=\\\x09"]);

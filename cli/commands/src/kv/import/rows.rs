@@ -192,18 +192,24 @@ impl<'a> FileText<'a> {
             let written = reader.get_mut().copy.split_to((end - start) as usize);
             let empty_lines = written.iter().take_while(|byte| is_break(byte)).count();
             let number = lines.advance(&written[..empty_lines]);
+            let unterminated = || {
+                ReadError::Refused(format!(
+                    "line {number}: unterminated row: close its double quote, or use --keep-quotes \
+                     if quotes are text"
+                ))
+            };
+            if written.len() > MAX_LINE_BYTES {
+                return Err(unterminated());
+            }
+            if !is_found {
+                return Ok(());
+            }
             lines.advance(&written[empty_lines..]);
 
             let bytes = trim_breaks(&written);
             let cells = as_written(&record, bytes);
-            if written.len() > MAX_LINE_BYTES || (cells.is_none() && may_go_on(&record, bytes)) {
-                return Err(ReadError::Refused(format!(
-                    "line {number}: unterminated row: close its double quote, or use --keep-quotes \
-                     if quotes are text"
-                )));
-            }
-            if !is_found {
-                return Ok(());
+            if cells.is_none() && may_go_on(&record, bytes) {
+                return Err(unterminated());
             }
             let misplaced = cells.is_none().then_some(BadLine::MisplacedQuote);
             let fault = check_text(bytes, self.encoding).err().or(misplaced);
