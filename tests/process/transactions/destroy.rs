@@ -13,7 +13,7 @@ async fn wide_ranges_are_destroyed_without_etcds_keys() {
     let cluster = Cluster::start(ClusterShape::small()).await;
     let client = cluster.client().await;
     for key in ["0", "A", "B", "__etcd/k/a", "a", "b", "c"] {
-        client.write_atomic(AtomicWrite::put(key, "v")).await.unwrap();
+        drop(client.write_atomic(AtomicWrite::put(key, "v")).await.unwrap());
     }
     client.destroy_txn_range("B", "b").await.unwrap();
     assert_eq!(keys(&client).await, ["0", "A", "__etcd/k/a", "b", "c"]);

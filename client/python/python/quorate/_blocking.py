@@ -111,13 +111,13 @@ class Client(_shared.BaseClient):
         result(self._native.batch_delete(key_list(keys)))
 
     @overload
-    def delete_range(self, start: Data, end: Data) -> None: ...
+    def delete_range(self, start: Data, end: Data, *, prefix: None = None) -> None: ...
     @overload
-    def delete_range(self, *, prefix: Data) -> None: ...
+    def delete_range(self, start: None = None, end: None = None, *, prefix: Data) -> None: ...
     def delete_range(self, start: Data | None = None, end: Data | None = None, *, prefix: Data | None = None) -> None:
         """Deletes the keys in [start, end) or with `prefix`. It is atomic only within a region.
 
-        No argument may be None or empty. For an open range, call `delete_from`, `delete_before` or `delete_all`.
+        An empty or missing key is an error. For an open range, call `delete_from`, `delete_before` or `delete_all`.
         """
         self._delete(_ranges.closed(start, end, prefix))
 
@@ -301,13 +301,13 @@ class Transaction(_shared.BufferedWrites):
         return Stream(self._native.range((start, end, prefix), limit, reverse, keys=True), bytes)
 
     @overload
-    def delete_range(self, start: Data, end: Data) -> None: ...
+    def delete_range(self, start: Data, end: Data, *, prefix: None = None) -> None: ...
     @overload
-    def delete_range(self, *, prefix: Data) -> None: ...
+    def delete_range(self, start: None = None, end: None = None, *, prefix: Data) -> None: ...
     def delete_range(self, start: Data | None = None, end: Data | None = None, *, prefix: Data | None = None) -> None:
         """Deletes the keys in [start, end) or with `prefix` that the transaction sees.
 
-        No argument may be None or empty. For an open range, call `delete_from`, `delete_before` or `delete_all`.
+        An empty or missing key is an error. For an open range, call `delete_from`, `delete_before` or `delete_all`.
 
         It reads the keys and deletes each, so they count toward the 64 MiB of the transaction's writes. The keys of
         etcd's gateways remain, unless the whole range lies under `__etcd/`.
