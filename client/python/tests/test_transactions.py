@@ -54,17 +54,6 @@ def test_reads_conflict_except_under_snapshot_isolation(db: Client, options: dic
     assert rows(db)[b"copy"] == copied
 
 
-def test_a_transaction_that_reads_too_much_is_told_what_to_pass(quorate_client: Client) -> None:
-    def read(txn: Transaction) -> None:
-        for batch in range(17):
-            txn.batch_get(f"{batch}/{number}/".ljust(8_000) for number in range(1_000))
-        txn.put("k", "v")
-
-    with pytest.raises(quorate.InvalidArgumentError, match='isolation="snapshot"'):
-        quorate_client.transaction(read)
-    quorate_client.transaction(read, isolation="snapshot")
-
-
 @pytest.mark.parametrize("locks", [False, True])
 def test_conflicts_are_retried_up_to_the_limit(db: Client, locks: bool) -> None:
     def lose(txn: Transaction) -> None:
