@@ -116,7 +116,7 @@ struct TypedWord {
 }
 
 impl TypedWord {
-    /// Returns the word as it was typed, without the `--flag=` before a flag's value.
+    /// Returns the word as it was typed, without a flag's name before its value, as in `--expect=`.
     fn typed_argument(&self) -> &str {
         let flag_value = self.typed.strip_prefix("--").and_then(|flag| flag.split_once('='));
         flag_value.map_or(&self.typed, |(_, value)| value)
