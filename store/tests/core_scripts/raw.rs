@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_client::idempotency::{self, WriteSession, named};
 use quorate_consensus::time::Instant;
-use quorate_engine::Cf;
+use quorate_engine::{Cf, Reader as _};
 use quorate_proto::limits::{KNOWN_VERSION, TIMED_WATCH_SINCE, TIMED_WATCH_TAG};
 use quorate_store::core::execution::read::WatchPolls;
 use quorate_store::core::execution::result::{RequestFailure, RequestOutput};
