@@ -79,7 +79,7 @@ pub(crate) struct ImportArgs {
     dry_run: bool,
     #[command(flatten)]
     dialect: Dialect,
-    /// Expire each key after at most this long: seconds, or 15m, 1h30m, 7d
+    /// Expire keys after at most this long: seconds, or 15m, 1h30m, 7d
     #[arg(long, value_name = "TIME", allow_negative_numbers = true, conflicts_with = "txn",
           value_parser = super::write::parse_ttl)]
     ttl: Option<Duration>,
