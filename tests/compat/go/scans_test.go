@@ -126,7 +126,7 @@ func testLockedEmptyValues(t *testing.T, api kvrpcpb.APIVersion) {
 				check(t, committer.CommitMutations(ctx))
 				expect("empty values in the locks of a committed transaction", "")
 
-				prewrite(t, keys, "abandoned", 100*time.Millisecond)
+				prewrite(t, keys, "abandoned", time.Millisecond)
 				expect("empty values below the locks of an abandoned transaction", "")
 
 				// Without empty values, a scan must not wait for a running transaction.
