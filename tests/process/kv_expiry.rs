@@ -48,9 +48,11 @@ fn swapped_values_change_the_checksum(cluster: &Cluster) {
             let sum = kv(cluster, "checksum --prefix account/ --raw-keys", 0);
             assert_eq!(scans(), scans_before, "the stores compute it");
             assert_eq!(kv(cluster, "checksum --prefix account/ --txn", 0), sum);
-            sum
+            kv_json(cluster, "checksum --prefix account/ --raw-keys", 0)
         });
-    assert_ne!(sums[0], sums[1]);
+    for field in ["hash", "crc64"] {
+        assert_ne!(sums[0][field], sums[1][field], "{field}");
+    }
 }
 
 /// Starts an export that the kernel kills at a file size limit, after its first checkpoint.

@@ -78,12 +78,7 @@ impl Client {
                 has_hashes = false;
                 return ControlFlow::Break(());
             };
-            sum += Checksum {
-                hash,
-                crc64: part.checksum,
-                keys: part.total_kvs,
-                bytes: part.total_bytes,
-            };
+            sum += Checksum::new(hash, part.total_kvs, part.total_bytes);
             ControlFlow::Continue(())
         };
         self.read_checksums(keys, true, add).await?;

@@ -7,16 +7,15 @@
 use std::ops::AddAssign;
 
 use bytes::Buf as _;
-use quorate_proto::checksum::crc64;
 
-/// An order-independent checksum of a set of key-value pairs. Compare it whole, or by `hash`.
+/// An order-independent checksum of a set of key-value pairs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Checksum {
     /// The sum of the pairs' hashes, modulo 2¹²⁸. A pair's hash is the first 16 bytes of the BLAKE3
     /// hash of the key's length in 8 bytes, the key and the value. Numbers are big-endian.
     pub hash: u128,
-    /// TiKV's checksum, for comparison with its clients: the XOR of the CRC-64 of each key with its
-    /// value. Unlike `hash`, it can stay the same if values are swapped.
+    /// The low 64 bits of `hash`. Despite its name, it is not a CRC, and differs from the checksum
+    /// of TiKV's clients.
     pub crc64: u64,
     /// The number of pairs.
     pub keys: u64,
@@ -25,23 +24,21 @@ pub struct Checksum {
 }
 
 impl Checksum {
+    /// Returns the checksum of `keys` pairs with this sum of hashes and total size.
+    pub fn new(hash: u128, keys: u64, bytes: u64) -> Self {
+        Self { hash, crc64: hash as u64, keys, bytes }
+    }
+
     /// Returns the checksum of one pair.
     pub fn of(key: &[u8], value: &[u8]) -> Self {
-        Self {
-            hash: hash_pair(key, value),
-            crc64: crc64(&[key, value]),
-            keys: 1,
-            bytes: (key.len() + value.len()) as u64,
-        }
+        Self::new(hash_pair(key, value), 1, (key.len() + value.len()) as u64)
     }
 }
 
 impl AddAssign for Checksum {
     fn add_assign(&mut self, other: Self) {
-        self.hash = self.hash.wrapping_add(other.hash);
-        self.crc64 ^= other.crc64;
-        self.keys += other.keys;
-        self.bytes += other.bytes;
+        let hash = self.hash.wrapping_add(other.hash);
+        *self = Self::new(hash, self.keys + other.keys, self.bytes + other.bytes);
     }
 }
 
@@ -73,13 +70,13 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_detects_changes_that_the_crc_misses() {
+    fn both_numbers_detect_changes_that_a_xor_of_crcs_misses() {
         for (before, after) in [
             ([("a", "100"), ("b", "900")], [("a", "900"), ("b", "100")]),
             ([("a", "100"), ("b", "100")], [("a", "900"), ("b", "900")]),
             ([("a", "b1"), ("c", "")], [("ab", "1"), ("c", "")]),
         ] {
-            assert_eq!(sum(&before).crc64, sum(&after).crc64);
+            assert_ne!(sum(&before).crc64, sum(&after).crc64);
             assert_ne!(sum(&before).hash, sum(&after).hash);
         }
     }

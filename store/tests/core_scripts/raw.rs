@@ -4,6 +4,7 @@ use bytes::Bytes;
 use quorate_client::idempotency::{self, WriteSession, named};
 use quorate_consensus::time::Instant;
 use quorate_engine::{Cf, Reader as _};
+use quorate_proto::checksum::crc64;
 use quorate_proto::limits::{KNOWN_VERSION, TIMED_WATCH_SINCE, TIMED_WATCH_TAG};
 use quorate_store::core::execution::read::WatchPolls;
 use quorate_store::core::execution::result::{RequestFailure, RequestOutput};
@@ -456,6 +457,7 @@ fn a_checksum_has_a_hash_only_on_request_and_from_version_20() {
     let mut expected = Checksum::of(b"a", b"1");
     expected += Checksum::of(b"b", b"2");
     let hash = expected.hash.to_be_bytes();
+    let tikv_checksum = crc64(&[b"a1"]) ^ crc64(&[b"b2"]);
     for (version, with_hash, hash) in [(20, true, &hash[..]), (20, false, &[]), (19, true, &[])] {
         let request = |context| {
             let ranges = vec![KeyRange::default()];
@@ -474,6 +476,6 @@ fn a_checksum_has_a_hash_only_on_request_and_from_version_20() {
         let ResponseCmd::RawChecksum(sum) = to_wire(RequestKind::Checksum, Ok(output)) else {
             panic!("expected a checksum")
         };
-        assert_eq!((sum.checksum, &sum.hash[..]), (expected.crc64, hash));
+        assert_eq!((sum.checksum, &sum.hash[..]), (tikv_checksum, hash));
     }
 }
