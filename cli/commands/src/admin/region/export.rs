@@ -75,7 +75,7 @@ pub(super) async fn export(args: ExportArgs) -> CliResult {
             "warning: left out {records}: locks, or data that cannot be decoded"
         ));
     }
-    super::keys::check_export(&stores.placement, args.keys, &region, is_empty).await
+    super::keys::check_export(&stores.placement, args.keys, &region, is_empty && skipped == 0).await
 }
 
 /// What an export reads from a store.
