@@ -57,7 +57,13 @@ async fn wide_ranges_leave_etcds_keys_alone(cluster: &Cluster, client: &Client) 
         assert_eq!(kv(cluster, line, 0), printed, "{line}");
     }
     assert_eq!(kv_json(cluster, "checksum --txn", 0)["keys"], 2);
-    assert_eq!(kv_json(cluster, "delete-range --txn A z --yes", 0)["deleted"], 2);
+    // The first page of this scan ends at the first key after etcd's.
+    let page = Vec::from_iter((1..=16).map(|zeros| format!("__etcd{}", "0".repeat(zeros))));
+    let writes = Vec::from_iter(page.iter().map(|key| (key.clone().into(), Some("v".into()))));
+    client.write_blind(&writes).await.unwrap();
+    let listed = kv(cluster, "scan --txn --reverse --keys-only __etcd/ a", 0);
+    assert!(listed.lines().rev().eq(&page), "{listed}");
+    assert_eq!(kv_json(cluster, "delete-range --txn A z --yes", 0)["deleted"], 18);
     assert_eq!(kv_json(cluster, "delete-range --txn --all --yes", 0)["deleted"], 0);
 }
 

@@ -275,6 +275,7 @@ async fn an_export_strips_a_prefix() {
     }
     let output = sh(&cluster, "$Q kv export --strip-prefix old/");
     assert_eq!(output.stdout, "old/a\tv\n");
-    assert!(output.stderr.contains("left out the key old/"), "{}", output.stderr);
+    output.assert_fails(2, &["left out the key old/"]);
+    assert_kv_fails(&cluster, "export --strip-prefix 'old/*'", &["not a wildcard"]);
     assert_kv_fails(&cluster, "export --prefix a --strip-prefix old/", &["starts with old/"]);
 }

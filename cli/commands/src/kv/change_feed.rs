@@ -149,7 +149,7 @@ impl FeedPrinter {
     }
 
     fn commit_lines(&self, commit: &Commit) -> String {
-        let commit_ts = decimal(commit.commit_ts);
+        let commit_ts = commit.commit_ts.as_u64();
         if self.format == Format::Json {
             let changes = commit.changes.iter().map(|change| {
                 let mut fields =
@@ -157,12 +157,14 @@ impl FeedPrinter {
                 if self.args.previous {
                     fields.push(("previous", change.previous.as_deref()));
                 }
-                output::json_record(json!({"start_ts": decimal(change.start_ts)}), &fields)
+                let start_ts = output::timestamp(change.start_ts.as_u64());
+                output::json_record(json!({"start_ts": start_ts}), &fields)
             });
             let changes = Vec::from_iter(changes);
             let partial = commit.is_partial;
+            let ts = output::timestamp(commit_ts);
             let object =
-                json!({"event": "commit", "ts": commit_ts, "changes": changes, "partial": partial});
+                json!({"event": "commit", "ts": ts, "changes": changes, "partial": partial});
             return format!("{object}\n");
         }
         let mut text = String::new();
@@ -172,20 +174,16 @@ impl FeedPrinter {
             text += &text_line(kind, fields, self.format);
         }
         if !commit.is_partial {
-            text += &text_line("commit", [&commit_ts.into()], self.format);
+            text += &text_line("commit", [&commit_ts.to_string().into()], self.format);
         }
         text
     }
 
     fn resolved_line(&self, at: Timestamp) -> String {
-        match self.format {
-            Format::Json => format!("{}\n", json!({"event": "resolved", "ts": decimal(at)})),
-            format => text_line("resolved", [&decimal(at).into()], format),
+        let at = at.as_u64();
+        if self.format == Format::Json {
+            return format!("{}\n", json!({"event": "resolved", "ts": output::timestamp(at)}));
         }
+        text_line("resolved", [&at.to_string().into()], self.format)
     }
-}
-
-/// Formats a timestamp as a decimal string, because many JSON parsers round numbers above 2⁵³.
-fn decimal(timestamp: Timestamp) -> String {
-    timestamp.as_u64().to_string()
 }

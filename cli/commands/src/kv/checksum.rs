@@ -24,7 +24,8 @@ pub(super) struct ChecksumArgs {
 
 /// Runs the command.
 pub(super) async fn checksum(args: ChecksumArgs, cluster: &LazyClient) -> CliResult {
-    let (range, format) = (args.range.non_empty_range()?, args.output_args.format());
+    let range = args.range.non_empty_range()?;
+    let format = args.output_args.format();
     wildcard::check_prefix(cluster, args.view, args.range.prefix.as_deref()).await?;
     let view = args.view.open(cluster.client().await?, ReadOptions::default()).await?;
     let sum = match view.timestamp() {
@@ -41,7 +42,8 @@ pub(super) async fn checksum(args: ChecksumArgs, cluster: &LazyClient) -> CliRes
 }
 
 async fn sum_pages(reader: &mut RangeReader<'_>) -> CliResult<Checksum> {
-    let (mut sum, mut progress) = (Checksum::default(), FileProgress::new("checksum", None));
+    let mut sum = Checksum::default();
+    let mut progress = FileProgress::new("checksum", None);
     while reader.rest.is_some() {
         let page = reader.next(usize::MAX).await?;
         page.iter().for_each(|(key, value)| sum += Checksum::of(key, value));

@@ -121,7 +121,8 @@ pub(super) async fn delete_range(args: DeleteRangeArgs, cluster: &LazyClient) ->
 async fn confirm(client: &Client, kind: KvKind, range: KeyRange, what: &str) -> CliResult {
     let view = ReadView::newest(client, kind).await?;
     let count = RangeReader::with(&view, range, false, async |reader| {
-        let (mut keys, mut bytes) = (0, 0);
+        let mut keys = 0;
+        let mut bytes = 0;
         while reader.rest.is_some() && keys < MAX_COUNTED && bytes < PAGE_BYTES {
             let page = reader.next(MAX_COUNTED - keys).await?;
             keys += page.len();

@@ -27,7 +27,7 @@ use super::range::{self, RangeArgs, RangeReader};
 use super::view::{ReadView, ViewArgs};
 use super::{LazyClient, parse_bytes, wildcard, with_snapshot, wrong_kind};
 use crate::cluster::lock::lock;
-use crate::exit::{CliFailure, CliResult};
+use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
 
 /// Writes pairs to a file.
@@ -77,9 +77,12 @@ struct ExportState {
     /// False in the checkpoint of a release before 0.2.0, which wrote raw keys without their expiry.
     #[serde(default)]
     has_expiries: bool,
+    /// Whether the key that equals `--strip-prefix` was left out.
+    #[serde(default)]
+    is_incomplete: bool,
 }
 
-/// Runs the command.
+/// Runs the command. The exit code is 2 if a key was left out.
 ///
 /// # Errors
 /// The input is invalid, the file cannot be written, or a scan fails.
@@ -96,6 +99,7 @@ pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult 
     args.warn_of_misleading_name();
     let client = cluster.client().await?;
     wildcard::check_prefix(cluster, args.view, args.range.prefix.as_deref()).await?;
+    wildcard::check_prefix(cluster, args.view, args.strip_prefix.as_deref()).await?;
     wrong_kind::check_range(client, args.view.keys, &range, args.from.raw_flags()).await?;
     // A progress bar would interleave with the records.
     let mut progress = if stream.as_ref().is_some_and(File::is_terminal) {
@@ -103,7 +107,7 @@ pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult 
     } else {
         FileProgress::new("export", None)
     };
-    let ExportState { records, bytes, snapshot, .. } = match &stream {
+    let ExportState { records, bytes, snapshot, is_incomplete, .. } = match &stream {
         Some(file) => {
             let no_checkpoint = &mut FileCheckpoint::default();
             let view = args.view.open(client, args.from.options()).await?;
@@ -119,7 +123,8 @@ pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult 
         }
         None => args.save(client, range.clone(), &mut progress).await?,
     };
-    let (seconds, rate) = (progress.seconds(), progress.rate());
+    let seconds = progress.seconds();
+    let rate = progress.rate();
     drop(progress);
     let snapshot = snapshot.map(Timestamp::from_u64);
     let text = match args.output_args.format() {
@@ -130,7 +135,8 @@ pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult 
             with_snapshot(document, snapshot).to_string()
         }
         Format::Table | Format::Plain => {
-            let (records, size) = (output::plural(records, "record"), output::bytes(bytes));
+            let records = output::plural(records, "record");
+            let size = output::bytes(bytes);
             let at =
                 snapshot.map_or_else(String::new, |at| format!(", as of {}", AsOf::Timestamp(at)));
             format!("exported {records}, {size}, in {seconds:.1} s ({}/s){at}", output::count(rate))
@@ -138,9 +144,17 @@ pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult 
     };
     if stream.is_some() {
         output::note(&text);
-        return Ok(());
+    } else {
+        output::emit(&format!("{text}\n"))?;
     }
-    output::emit(&format!("{text}\n"))
+    if is_incomplete {
+        let key = key::display(&args.stripped_prefix()?);
+        let message = format!(
+            "left out the key {key}, which would be empty: copy its value with `quorate kv get`"
+        );
+        return Err(CliFailure::new(Code::Degraded, message));
+    }
+    Ok(())
 }
 
 impl ExportArgs {
@@ -151,7 +165,8 @@ impl ExportArgs {
 
     /// Returns the part of the range whose keys have the prefix to remove.
     fn selected_range(&self) -> CliResult<KeyRange> {
-        let (range, prefix) = (self.range.non_empty_range()?, self.stripped_prefix()?);
+        let range = self.range.non_empty_range()?;
+        let prefix = self.stripped_prefix()?;
         range.intersection(&quorate_client::prefix(prefix.clone())).ok_or_else(|| {
             CliFailure::error(format!(
                 "no key of the range starts with {}: include that in START, END or --prefix",
@@ -215,7 +230,8 @@ impl ExportArgs {
                 .map_err(failed)?;
         }
         let metadata = file.metadata().map_err(failed)?;
-        let (keys, cluster) = (range::describe(&range), client.cluster_id());
+        let keys = range::describe(&range);
+        let cluster = client.cluster_id();
         let formulas = if self.allow_formulas { " with --allow-formulas" } else { "" };
         let txn = match (self.view.kind(), self.view.at) {
             (KvKind::Raw, _) => String::new(),
@@ -223,7 +239,8 @@ impl ExportArgs {
             (KvKind::Transactional, Some(at)) => format!(" with --txn as of {at}"),
         };
         let strip = self.strip_prefix.as_ref().map(|it| format!(" with --strip-prefix {it}"));
-        let (strip, format) = (strip.unwrap_or_default(), self.file_format().name());
+        let strip = strip.unwrap_or_default();
+        let format = self.file_format().name();
         let gzip = if has_gzip_name(&self.file) { " in gzip" } else { "" };
         let job = format!("{keys} of cluster {cluster} as {format}{gzip}{formulas}{txn}{strip}");
         let mut checkpoint = FileCheckpoint::new("export", &metadata, job);
@@ -280,7 +297,8 @@ impl ExportArgs {
         let prefix = self.stripped_prefix()?;
         RangeReader::with(view, range, false, async |reader| {
             loop {
-                let part = strip_prefix(reader.next_records().await?, &prefix);
+                let mut part = reader.next_records().await?;
+                done.is_incomplete |= strip_prefix(&mut part, &prefix);
                 let mut text =
                     self.file_format().encode(&part, done.bytes == 0, formulas).map_err(failed)?;
                 if has_gzip_name(&self.file) {
@@ -303,17 +321,16 @@ impl ExportArgs {
 }
 
 /// Removes `prefix` from keys that all start with it. Leaves out a key that would become empty,
-/// because it could not be imported.
-fn strip_prefix(mut records: Vec<BulkRecord>, prefix: &Bytes) -> Vec<BulkRecord> {
-    if !prefix.is_empty() && records.first().is_some_and(|record| record.key == prefix) {
-        let key = key::display(prefix);
-        output::note(&format!("warning: left out the key {key}, which would be empty"));
+/// because it could not be imported, and then returns true.
+fn strip_prefix(records: &mut Vec<BulkRecord>, prefix: &Bytes) -> bool {
+    let has_empty = !prefix.is_empty() && records.first().is_some_and(|first| first.key == prefix);
+    if has_empty {
         records.remove(0);
     }
-    for record in &mut records {
+    for record in records {
         record.key = record.key.slice(prefix.len()..);
     }
-    records
+    has_empty
 }
 
 /// Opens a file for appending, which only its owner can read if it is new. Fails if another export has locked it.

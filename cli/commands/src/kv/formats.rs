@@ -110,7 +110,8 @@ impl FileFormat {
         match self {
             Self::Tsv => {
                 for BulkRecord { key, value, expires_ms } in records {
-                    let (key, value) = (tsv_field(key, formulas), tsv_field(value, formulas));
+                    let key = tsv_field(key, formulas);
+                    let value = tsv_field(value, formulas);
                     let line = format!("{key}\t{value}{}", expiry::tsv_suffix(*expires_ms));
                     let has_name = |name| is_name(&key, name) || is_name(&value, name);
                     let is_header = has_name("key") && has_name("value");
@@ -206,7 +207,8 @@ impl<'a> TextRecord<'a> {
             "base64" => BASE64_STANDARD.decode(text.trim()).map_err(|_| BadLine::Base64),
             _ => Err(BadLine::Encoding),
         };
-        let (key, value) = (bytes(self.key)?, bytes(self.value)?);
+        let key = bytes(self.key)?;
+        let value = bytes(self.value)?;
         check_key(&key)?;
         check_value(&value)?;
         let expires_ms = self.expires.as_deref().map(expiry::parse_time).transpose()?;
@@ -238,7 +240,8 @@ pub(super) fn parse_json(line: &str) -> Result<BulkRecord, BadLine> {
     if encoding.trim() == "base64" && ![key, value].iter().all(|it| it.get().starts_with('"')) {
         return Err(BadLine::Base64);
     }
-    let (key, value) = (json_text(key).map_err(invalid)?, json_text(value).map_err(invalid)?);
+    let key = json_text(key).map_err(invalid)?;
+    let value = json_text(value).map_err(invalid)?;
     TextRecord { key: key.into(), value: value.into(), encoding, expires }.decode()
 }
 

@@ -53,12 +53,14 @@ pub(super) struct LsArgs {
 pub(super) async fn ls(args: LsArgs, cluster: &LazyClient) -> CliResult {
     let prefix = parse_bytes(args.prefix.as_deref().unwrap_or(""), "prefix")?;
     let delimiter = parse_bytes(&args.delimiter, "delimiter")?;
-    let (range, kind) = (KeyRange::with_prefix(&prefix), args.view.kind());
+    let range = KeyRange::with_prefix(&prefix);
+    let kind = args.view.kind();
     wildcard::check_prefix(cluster, args.view, args.prefix.as_deref()).await?;
     let view = cluster.view(args.view, ReadOptions::default()).await?;
-    let (view, counter) = match args.sizes {
-        true => (view.clone(), Some(Counter::new(&view.client, kind, &range).await?)),
-        false => (view.without_values(), None),
+    let (view, counter) = if args.sizes {
+        (view.clone(), Some(Counter::new(&view.client, kind, &range).await?))
+    } else {
+        (view.without_values(), None)
     };
     let mut listing = Listing {
         depth: prefix.len(),
@@ -112,7 +114,8 @@ impl Listing {
         let skips = self.counter.is_none() || kind == KvKind::Raw;
         let mut page_size = PAGE;
         while reader.rest.is_some() {
-            let (page, left) = (reader.next(page_size).await?, self.left);
+            let page = reader.next(page_size).await?;
+            let left = self.left;
             for (key, value) in &page {
                 if !self.add(key, value) {
                     return Ok(false);
@@ -162,7 +165,8 @@ impl Listing {
         if count == 0 {
             return Ok(());
         }
-        let (rows, has_sizes) = (self.rows.drain(..count), self.counter.is_some());
+        let rows = self.rows.drain(..count);
+        let has_sizes = self.counter.is_some();
         let text = match self.pages.format {
             Format::Json => self.pages.json(rows.map(|Row { name, is_prefix, keys, bytes }| {
                 let row = json!({"is_prefix": is_prefix});

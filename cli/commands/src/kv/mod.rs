@@ -532,7 +532,8 @@ impl TimedOperation {
     async fn begin(client: &Client, key: &Bytes, verbose: bool) -> CliResult<Self> {
         let route = if verbose {
             let route = client.locate(key.clone()).await?;
-            let (region, leader) = (route.region.id, route.leader.store);
+            let region = route.region.id;
+            let leader = route.leader.store;
             Some(format!("region {region}, leader {leader} at {}", route.address))
         } else {
             None

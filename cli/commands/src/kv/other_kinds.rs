@@ -156,15 +156,17 @@ pub(crate) async fn is_nearer(
         Some(prefix) => KeyRange::with_prefix(prefix),
         None => KeyRange::inclusive(key.clone(), key),
     };
-    let (mut shared, mut too_many) = (key.len().div_ceil(2).min(NEAR_BYTES), key.len() + 2);
+    let mut shared = key.len().div_ceil(2).min(NEAR_BYTES);
+    let mut too_many = key.len() + 2;
     if !has_keys(client, other, &sharing(shared)).await? {
         return Ok(false);
     }
     while shared + 1 < too_many {
         let middle = shared.midpoint(too_many);
-        match has_keys(client, other, &sharing(middle)).await? {
-            true => shared = middle,
-            false => too_many = middle,
+        if has_keys(client, other, &sharing(middle)).await? {
+            shared = middle;
+        } else {
+            too_many = middle;
         }
     }
     Ok(shared > key.len() || !has_keys(client, used, &sharing(shared + 1)).await?)

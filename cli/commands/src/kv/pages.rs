@@ -97,9 +97,10 @@ impl Pages {
     /// Returns the next rows of a table, the first ones with the header.
     pub(super) fn table(&mut self, table: &Table) -> String {
         let text = table.render_aligned();
-        match std::mem::replace(&mut self.has_rows, true) {
-            true => text.split_once('\n').map_or("", |(_, rest)| rest).to_owned(),
-            false => text,
+        if std::mem::replace(&mut self.has_rows, true) {
+            text.split_once('\n').map_or("", |(_, rest)| rest).to_owned()
+        } else {
+            text
         }
     }
 

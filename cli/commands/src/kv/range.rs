@@ -6,8 +6,8 @@ use quorate_client::{IntoKeyRange as _, KvPair};
 use quorate_proto::{KeyRange, key};
 
 use super::gc_hold::GcHold;
-use super::parse_bytes;
 use super::view::ReadView;
+use super::{etcd_keys, parse_bytes};
 use crate::exit::{CliFailure, CliResult};
 use crate::output;
 
@@ -85,7 +85,8 @@ fn is_empty(range: &KeyRange) -> bool {
 
 /// Describes a range for use in a message.
 pub(super) fn describe(range: &KeyRange) -> String {
-    let (start, end) = (key::display(&range.start), key::display(&range.end));
+    let start = key::display(&range.start);
+    let end = key::display(&range.end);
     match (start.is_empty(), end.is_empty()) {
         (true, true) => "all keys".to_owned(),
         (true, false) => format!("keys before {end}"),
@@ -154,6 +155,7 @@ impl<'a> RangeReader<'a> {
         {
             hold.renew().await;
         }
+        let spares_etcd = self.view.timestamp().is_some() && !etcd_keys::is_within(&rest);
         let wanted = limit.min(self.page_size);
         let page = scan(rest.clone(), wanted).await?;
         self.pages_read += 1;
@@ -166,6 +168,8 @@ impl<'a> RangeReader<'a> {
         // Stop a reverse scan at the empty key, which other transactional clients can write. As the
         // next page's end key, it would mean "unbounded".
         let is_done = is_empty(&rest) || (self.reverse && rest.end.is_empty());
+        // A rest that has only etcd's keys would select them.
+        let is_done = is_done || (spares_etcd && etcd_keys::is_within(&rest));
         self.rest = (page.len() == wanted && !is_done).then_some(rest);
         self.page_size = next_page_size(&page);
         Ok(page)

@@ -163,9 +163,10 @@ impl ReadView {
             Source::Transaction(transaction) => transaction.range(range),
         };
         let scan = if reverse { scan.rev() } else { scan }.limit(limit);
-        let read = match self.keys_only {
-            true => scan.keys().map_ok(|key| (key, Bytes::new())).try_collect().await,
-            false => scan.try_collect().await,
+        let read = if self.keys_only {
+            scan.keys().map_ok(|key| (key, Bytes::new())).try_collect().await
+        } else {
+            scan.try_collect().await
         };
         self.explain_error(read).await
     }

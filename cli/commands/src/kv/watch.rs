@@ -72,12 +72,13 @@ pub(super) async fn watch(args: WatchArgs, cluster: &LazyClient) -> CliResult {
     wildcard::note(args.range.prefix.as_deref());
     let cutoff = Cutoff::after(cluster.connection.given_timeout());
     let client = cutoff.run(cluster.client()).await?;
-    let (limit, format) = (args.limit.unwrap_or(u64::MAX), args.output_args.format());
+    let limit = args.limit.unwrap_or(u64::MAX);
+    let format = args.output_args.format();
     if args.kind.kind() == KvKind::Transactional {
         return change_feed::follow(client, range, args.feed, limit, format, cutoff).await;
     }
     // A resumed watch has its keys in the revision.
-    let noted_range = args.revision.is_none().then_some(&range);
+    let noted_range = (args.revision.is_none() && !args.kind.names_raw()).then_some(&range);
     let mut files = RevisionFiles::new(find::state_dir());
     let mut watch = match args.revision {
         Some(revision) => client.resume_watch(&files.load(revision)?),

@@ -147,7 +147,8 @@ pub(super) async fn import(mut args: ImportArgs, cluster: &LazyClient) -> CliRes
         let events = read_batches(source, &args.file, args.dialect.clone());
         return dry_run::check(&args, events, FileProgress::new("check", content_size)).await;
     }
-    let (client, kind) = (cluster.client().await?, args.keys.kind());
+    let client = cluster.client().await?;
+    let kind = args.keys.kind();
     if kind == KvKind::Raw {
         // A pipe can deliver any amount.
         crate::stream_gaps::warn_of_bulk_write(client, content_size.unwrap_or(u64::MAX)).await;
@@ -185,7 +186,9 @@ pub(super) async fn import(mut args: ImportArgs, cluster: &LazyClient) -> CliRes
     let findings =
         load(client, target, events, &options, timeout, in_flight, &mut progress).await?;
     let Findings { bad_lines, repeats, expired } = findings;
-    let (records, seconds, rate) = (progress.records(), progress.seconds(), progress.rate());
+    let records = progress.records();
+    let seconds = progress.seconds();
+    let rate = progress.rate();
     drop(progress);
 
     let verified = if args.verify {

@@ -44,7 +44,8 @@ pub(super) fn new(client: Client) -> Reedline {
         FileBackedHistory::default()
     });
     let menu = ColumnarMenu::default().with_name(MENU).with_marker("> ");
-    let (grammar, runtime) = (syntax::grammar(), Handle::current());
+    let grammar = syntax::grammar();
+    let runtime = Handle::current();
     let hinter = ShellHinter { grammar: grammar.clone(), history_hinter: DefaultHinter::default() };
     let editor = Reedline::create()
         .with_history(Box::new(history))

@@ -1,8 +1,9 @@
 //! `quorate kv shell`: runs `kv` commands, one per line, over one connection.
 //!
 //! On a terminal the shell has a line editor, and a failure or Ctrl-C ends only the current
-//! command, and the rest of the lines that were pasted with it. From a pipe it runs a script, which stops at the first failure with that command's exit
-//! code. A script's transaction commits only if all its commands have succeeded.
+//! command, and the rest of the lines that were pasted with it. From a pipe it runs a script, which
+//! stops at the first failure with that command's exit code. A script's transaction commits only if
+//! all its commands have succeeded.
 
 mod editor;
 mod habits;
@@ -63,9 +64,10 @@ async fn until<T>(
     tokio::select! {
         biased;
         outcome = work => outcome,
-        () = signal => Err(match is_writing.take() {
-            true => CliFailure::undetermined("interrupted; a write in flight may still be applied"),
-            false => CliFailure::error("interrupted"),
+        () = signal => Err(if is_writing.take() {
+            CliFailure::undetermined("interrupted; a write in flight may still be applied")
+        } else {
+            CliFailure::error("interrupted")
         }),
     }
 }
@@ -133,10 +135,12 @@ impl KvShell<'_> {
             }
             let skipped: Vec<&str> = lines.filter(|line| !line.trim().is_empty()).collect();
             note_skipped(&skipped);
-            let rest = match skipped.is_empty() {
-                false => RestOfPaste::Skipped,
-                true if editor::has_input() => RestOfPaste::Waiting,
-                true => RestOfPaste::Absent,
+            let rest = if !skipped.is_empty() {
+                RestOfPaste::Skipped
+            } else if editor::has_input() {
+                RestOfPaste::Waiting
+            } else {
+                RestOfPaste::Absent
             };
             self.after_typed_failure(line, rest);
             break;
