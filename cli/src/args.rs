@@ -5,7 +5,7 @@ use quorate_commands::dispatch::{ClientCommand, PlacementCommand, StoreCommand};
 use quorate_commands::etcd::EtcdCommand;
 use quorate_commands::exit::{CliFailure, CliResult, Code};
 use quorate_commands::settings::{self, EtcdConfig, NodeConfig, Settings};
-use quorate_commands::{admin, output};
+use quorate_commands::{admin, dashes, output};
 use quorate_node::standalone;
 use quorate_placement::PlacementConfig;
 use quorate_store::StoreConfig;
@@ -161,9 +161,11 @@ fn parsed<T>(result: Result<T, clap::Error>) -> CliResult<T> {
 pub(crate) fn parse() -> CliResult<ArgMatches> {
     let mut root = help::arrange(command());
     root.try_get_matches_from_mut(std::env::args_os()).map_err(|error| {
+        let words = std::env::args_os().skip(1).map(|it| it.to_string_lossy().into_owned());
+        let words = Vec::from_iter(words);
+        let error = dashes::explain(error, &root, &words);
         if error.use_stderr() {
-            let words = std::env::args_os().skip(1).map(|it| it.to_string_lossy().into_owned());
-            let error = etcdctl::with_tip(error, &root, &Vec::from_iter(words));
+            let error = etcdctl::with_tip(error, &root, &words);
             output::note(error.to_string().trim_end());
             CliFailure::quiet(Code::Error)
         } else {

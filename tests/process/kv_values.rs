@@ -29,6 +29,7 @@ async fn input_is_stored_as_it_was_meant_or_refused() {
     let cluster = Cluster::start(ClusterShape::small()).await;
     let client = cluster.client().await;
     arguments_are_literal(&cluster, &client).await;
+    a_leading_dash_is_refused_with_advice_that_works(&cluster, &client).await;
     a_mismatch_prints_what_the_retry_expects(&cluster, &client).await;
     single_quotes_are_literal(&cluster, &client).await;
     each_value_of_a_line_has_its_own_quoting(&cluster, &client).await;
@@ -54,6 +55,17 @@ async fn arguments_are_literal(cluster: &Cluster, client: &Client) {
     assert_eq!(raw(client, "k").await, br"A\");
     kv(cluster, r"put k '\x41\\' --literal", 0);
     assert_eq!(raw(client, "k").await, br"\x41\\");
+}
+
+async fn a_leading_dash_is_refused_with_advice_that_works(cluster: &Cluster, client: &Client) {
+    sh(cluster, "$Q kv put dash -hello").assert_fails(1, &["`--` before"]);
+    for script in ["put dash -hello", "begin\nput dash '-h'\ncommit"] {
+        run_script(cluster, "kv shell", script).assert_fails(1, &["`--` before"]);
+    }
+    run_script(cluster, "kv shell", "put dash -h\nhelp put\nput dash -- '-x'").with_code(0);
+    sh(cluster, "$Q kv cas dash 1 --expect -x").assert_fails(1, &["'--expect=VALUE'"]);
+    kv(cluster, "cas --expect=-x -- dash -hello", 0);
+    assert_eq!(raw(client, "dash").await, b"-hello");
 }
 
 async fn a_mismatch_prints_what_the_retry_expects(cluster: &Cluster, client: &Client) {

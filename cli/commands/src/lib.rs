@@ -12,7 +12,7 @@
 //! | [`names`] | the names of nodes, stores and placement members |
 //! | [`cert`] | certificates |
 //! | [`settings`], [`logging`] | the configuration of a server process, which `quorate up` and `quorate config show` read too |
-//! | [`terminal`], [`screen`], `cutoff`, [`duration`], [`id`], [`local_path`], [`bounds`], [`output`] | arguments, time limits and output |
+//! | [`terminal`], [`screen`], `cutoff`, [`dashes`], [`duration`], [`id`], [`local_path`], [`bounds`], [`output`] | arguments, time limits and output |
 //! | [`exit`] | the exit codes |
 //!
 //! The backup engine is in [`quorate_backup`], and the server processes are in `quorate-node`. Items
@@ -26,6 +26,7 @@ pub mod bounds;
 pub mod cert;
 pub mod cluster;
 mod cutoff;
+pub mod dashes;
 #[allow(missing_docs, reason = "clap would show doc comments of its types as help")]
 pub mod dispatch;
 pub mod duration;

@@ -120,6 +120,16 @@ impl Dialect {
                                TABs separate keys from values, or --format csv if commas do";
                 return Err(ReadError::Refused(message.to_owned()));
             }
+            // Spreadsheets separate cells with semicolons where numbers have a decimal comma.
+            if delimiter == b','
+                && Header::parse(first, b',').names.first().is_some_and(|key| key.contains(';'))
+                && Header::parse(first, b';').names.len() > 1
+            {
+                let message = "has a semicolon in its first key: if semicolons separate keys from \
+                               values, add the header `key;value` and omit --no-header; if commas \
+                               do, use --format csv";
+                return Err(ReadError::Refused(message.to_owned()));
+            }
             return Ok(FileFormat::Csv);
         }
         // A key in TSV can start with a brace too.

@@ -197,6 +197,9 @@ fn a_header_with_tabs_names_the_columns() {
     check("- --no-header", "a\t1,2\n", &["has a TAB in its first key…"]);
     check("- --no-header", "a;1\nb;2,5\n", &["a=1", "b=2,5"]);
     check("- --no-header", "a,1;2;3\n", &["a=1;2;3"]);
+    check("- --no-header", "a;1,5\n", &["has a semicolon in its first key…"]);
+    check("- --no-header --format csv", "a;1,5\n", &["a;1=5"]);
+    check("- --no-header", "\"a;1\",5\n", &["a;1=5"]);
     check("tabs.csv", "a\t1,2\n", &["a=1,2"]);
     // CSV with TABs has quotes and base64 instead of escapes.
     check("a.csv", "value\tkey\n\"\\\t\"\ta\n", &[r"a=\\\x09"]);

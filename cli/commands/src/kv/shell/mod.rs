@@ -23,8 +23,8 @@ use self::syntax::ShellCommand;
 use super::lines::{BadLine, MAX_LINE_BYTES, excerpt};
 use super::{EscapeArgs, Kv, KvKind, LazyClient, words};
 use crate::exit::{CliFailure, CliResult, Code};
-use crate::output;
 use crate::terminal::{self, TerminalGuard};
+use crate::{dashes, output};
 
 /// Runs the shell: interactively on a terminal, and otherwise as a script read from stdin.
 ///
@@ -233,7 +233,10 @@ impl KvShell<'_> {
         if is_txn_implied {
             syntax::add_txn_flag(&self.grammar, &mut words);
         }
-        let matches = self.grammar.try_get_matches_from_mut(words);
+        let matches = self.grammar.try_get_matches_from_mut(words).map_err(|error| {
+            // These words keep their quotes, so that the value '-h' is not a request for help.
+            dashes::explain(error, &self.grammar, &Vec::from_iter(line.split_whitespace()))
+        });
         matches.iter().try_for_each(crate::local_path::check_arguments)?;
         match matches.and_then(|matches| ShellCommand::from_arg_matches(&matches)) {
             Ok(ShellCommand::Exit) => return Ok(ControlFlow::Break(())),
