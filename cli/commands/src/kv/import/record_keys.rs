@@ -1,8 +1,8 @@
 //! Builds the keys of an import from its flags, and finds the keys that repeat.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
-use std::hash::{BuildHasher as _, RandomState};
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::hash::{BuildHasher as _, BuildHasherDefault, Hash, Hasher, RandomState};
 
 use bytes::Bytes;
 use quorate_proto::key;
@@ -83,9 +83,8 @@ pub(super) fn join(parts: &[KeyPart<'_, impl AsRef<str>>]) -> Result<Bytes, BadL
 
 /// The keys of one file.
 pub(super) struct SeenKeys {
-    /// The first line of each key, by a 96-bit hash, which takes about 30 bytes for a key of any
-    /// length.
-    lines: BTreeMap<[u32; 3], u32>,
+    /// The first line of each key. An entry takes about 30 bytes for a key of any length.
+    lines: HashMap<Fingerprint, u32, BuildHasherDefault<Unhashed>>,
     /// The number of keys after which no more are remembered.
     limit: usize,
     hasher: RandomState,
@@ -93,14 +92,18 @@ pub(super) struct SeenKeys {
 
 impl SeenKeys {
     pub(super) fn new(limit: usize) -> Self {
-        Self { lines: BTreeMap::new(), limit, hasher: RandomState::new() }
+        Self { lines: HashMap::default(), limit, hasher: RandomState::new() }
     }
 
     /// Remembers the key of this `line`. Returns the first line that had it, if there was one.
     pub(super) fn insert(&mut self, key: &[u8], line: u64) -> Option<u32> {
         let has_room = self.lines.len() < self.limit;
-        let [one, other] = [0_u8, 1].map(|salt| self.hasher.hash_one((salt, key)));
-        match self.lines.entry([one as u32, (one >> 32) as u32, other as u32]) {
+        let mut hasher = self.hasher.build_hasher();
+        hasher.write(key);
+        let first = hasher.finish();
+        hasher.write_u8(0);
+        let fingerprint = Fingerprint([first as u32, (first >> 32) as u32, hasher.finish() as u32]);
+        match self.lines.entry(fingerprint) {
             Entry::Occupied(first) => return Some(*first.get()),
             Entry::Vacant(entry) if has_room => {
                 _ = entry.insert(line.try_into().unwrap_or(u32::MAX))
@@ -108,5 +111,33 @@ impl SeenKeys {
             Entry::Vacant(_) => {}
         }
         None
+    }
+}
+
+/// A 96-bit hash of a key.
+#[derive(PartialEq, Eq)]
+struct Fingerprint([u32; 3]);
+
+impl Hash for Fingerprint {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write_u64(u64::from(self.0[0]) << 32 | u64::from(self.0[1]));
+    }
+}
+
+/// Passes on the bits of a fingerprint, which are already random.
+#[derive(Default)]
+struct Unhashed(u64);
+
+impl Hasher for Unhashed {
+    fn write(&mut self, _: &[u8]) {
+        unreachable!("a fingerprint is hashed as one u64");
+    }
+
+    fn write_u64(&mut self, bits: u64) {
+        self.0 = bits;
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
     }
 }
