@@ -217,6 +217,7 @@ fn serializable_histories_have_no_dependency_cycle() {
     assert!(count < 30 || commits > 10 * count, "the seeds covered too little");
     for what in [
         "validating reads",
+        "batches of validated ranges",
         "validations by the leader",
         "pushes after a validation",
         "reservations",
