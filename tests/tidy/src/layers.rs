@@ -9,6 +9,7 @@ pub const STACKS: [(&str, &[&str]); 11] = [
             "output",
             "bounds",
             "local_path",
+            "dashes",
             "id",
             "duration",
             "cutoff",
