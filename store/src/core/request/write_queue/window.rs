@@ -34,6 +34,8 @@ const MIN_SHRINK_ROUND: Duration = Duration::from_millis(100);
 const UNUSED_TIME: Duration = Duration::from_secs(1);
 /// On a long link, a window takes longer to grow again and is therefore kept longer.
 const UNUSED_ROUND_TRIPS: u32 = 400;
+/// The shortest round trip is remembered for one to two such periods.
+const ROUND_TRIP_PERIOD: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(super) struct Window {
@@ -44,6 +46,15 @@ pub(super) struct Window {
     pub(super) fixed_cost: Duration,
     round: Round,
     last: Round,
+    shortest_round_trip: RecentMinimum,
+}
+
+/// The least of the durations that were recorded in this period and the previous one.
+#[derive(Debug, Default)]
+struct RecentMinimum {
+    period_start: Instant,
+    current: Option<Duration>,
+    previous: Option<Duration>,
 }
 
 /// The writes that completed since the window was last adjusted.
@@ -65,8 +76,14 @@ struct Round {
 
 impl Window {
     pub(super) fn new() -> Self {
-        let (used_at, fixed_cost, round, last) = Default::default();
-        Self { bytes: INITIAL_BYTES, used_at, fixed_cost, round, last }
+        Self {
+            bytes: INITIAL_BYTES,
+            used_at: Instant::default(),
+            fixed_cost: Duration::ZERO,
+            round: Round::default(),
+            last: Round::default(),
+            shortest_round_trip: RecentMinimum::default(),
+        }
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -129,7 +146,10 @@ impl Window {
     fn end_round(&mut self, now: Instant) {
         let round = self.round;
         let fixed = self.fixed_cost * FIXED_COSTS;
-        let target = MIN_TARGET + fixed + round.round_trip * 2;
+        // A round's own round trip includes the queues of the followers' disks. A larger window
+        // lengthens those, and would thus raise its own target.
+        let round_trip = self.shortest_round_trip.record(round.round_trip, now);
+        let target = MIN_TARGET + fixed + round_trip * 2;
         // The fastest write counts, because one region's slow followers must not limit the others.
         let factor = target
             .div_duration_f64(round.total_disk_wait / round.writes)
@@ -151,6 +171,20 @@ impl Window {
 impl Round {
     fn min_window(&self) -> usize {
         ((self.min_latency.as_secs_f64() * MIN_RATE) as usize).clamp(MIN_BYTES.0, MIN_BYTES.1)
+    }
+}
+
+impl RecentMinimum {
+    /// Records a duration, and returns the minimum.
+    fn record(&mut self, duration: Duration, now: Instant) -> Duration {
+        let age = now.since(self.period_start);
+        if age >= ROUND_TRIP_PERIOD {
+            self.previous = self.current.take().filter(|_| age < ROUND_TRIP_PERIOD * 2);
+            self.period_start = now;
+        }
+        let current = self.current.map_or(duration, |least| least.min(duration));
+        self.current = Some(current);
+        self.previous.map_or(current, |least| least.min(current))
     }
 }
 
@@ -232,5 +266,36 @@ mod tests {
                 "{kb} kB/s, {latency} ms"
             );
         }
+    }
+
+    /// Runs rounds from `now` until `end`. Each fills the window, and waits for a disk of 2 MB/s and
+    /// then for the `round_trip` that follows from that wait. Returns the last wait for the disk.
+    fn fill(
+        window: &mut Window,
+        now: &mut Instant,
+        end_ms: u64,
+        round_trip: impl Fn(Duration) -> Duration,
+    ) -> Duration {
+        let mut disk_wait = Duration::ZERO;
+        while *now < Instant::from_millis(end_ms) {
+            let start = *now;
+            let bytes = window.bytes();
+            window.record_start(bytes, start);
+            disk_wait = Duration::from_micros(bytes as u64 / 2);
+            *now = start + disk_wait + round_trip(disk_wait);
+            window.record_write(bytes, start, disk_wait, *now);
+        }
+        disk_wait
+    }
+
+    #[test]
+    fn the_followers_queues_do_not_count_as_a_round_trip_but_a_longer_link_does() {
+        let mut window = Window::new();
+        let mut now = Instant::default();
+        fill(&mut window, &mut now, 1_000, |_| Duration::from_millis(1));
+        let wait = fill(&mut window, &mut now, 15_000, |disk_wait| disk_wait);
+        assert!(wait < Duration::from_millis(30), "{wait:?}");
+        let wait = fill(&mut window, &mut now, 45_000, |_| Duration::from_millis(150));
+        assert!(wait > Duration::from_millis(300), "{wait:?}");
     }
 }
