@@ -1,9 +1,13 @@
 //! Data written by earlier releases opens without loss. Each archive in `tests/released` is the
 //! `quorate up` directory of the commit in its name. An archive whose name ends in `-backup` holds
-//! only a backup.
+//! only a backup, and one that ends in `-killed` has [lagging replicas](killed).
+
+mod killed;
+mod lost_placement;
 
 use std::path::Path;
 use std::process::Command;
+use std::sync::{Mutex, PoisonError};
 
 use quorate_client::{Dialer, TlsFiles};
 use quorate_etcd::pb::{AuthenticateRequest, PutRequest, RangeRequest};
@@ -11,20 +15,44 @@ use quorate_etcd::pb::{auth_client::AuthClient, kv_client::KvClient};
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::memcomparable::encode;
 use quorate_test_support::{UpCluster, until};
+use serde_json::Value;
 use tonic::{Code, Request};
 
 use crate::RECOVERY_TIMEOUT;
 use crate::etcd::channel_to;
 use crate::rules::{await_replicas, json};
 
-/// Unpacks a release's data directory. Its processes listen on fixed ports from 21270, because
+/// Held while a test uses the ports of the oldest archive, which two tests open.
+static OLDEST_PORTS: Mutex<()> = Mutex::new(());
+
+/// Unpacks a release's data directory. Its processes listen on fixed ports from 21090, because
 /// initial placement members cannot change their addresses.
-fn unpack(commit: &str, up: &UpCluster) {
+fn unpack(commit: &str, into: &Path) {
     let archive =
         Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../released/{commit}.tar.gz"));
-    std::fs::create_dir_all(&up.data).unwrap();
-    let tar = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(&up.data).status();
+    std::fs::create_dir_all(into).unwrap();
+    let tar = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(into).status();
     assert!(tar.unwrap().success());
+}
+
+/// Asserts that a scan has printed the 600 keys that every archive has.
+#[track_caller]
+fn assert_numbered_keys(pairs: &str) {
+    let lines: Vec<String> = (0..600).map(|n| format!("key/{n:04}\tvalue {n}")).collect();
+    assert_eq!(pairs.lines().collect::<Vec<_>>(), lines);
+}
+
+/// Checks placement and every region, and returns the rows. Repeats a check only if it is
+/// incomplete, because a later one would find a divergent replica rebuilt.
+fn assert_consistent(up: &UpCluster, flags: &[&str]) -> Vec<Value> {
+    until("all replicas have caught up", RECOVERY_TIMEOUT, || {
+        let output = up.run(&[&["region", "check", "all", "-o", "json"], flags].concat());
+        let rows: Vec<Value> = serde_json::from_str(&output.stdout).map_err(|_| &output.stderr)?;
+        for row in &rows {
+            assert!(row["verdict"] != "divergent" && row["verdict"] != "unresolved", "{row}");
+        }
+        if output.code == 0 { Ok(rows) } else { Err(output.stdout) }
+    })
 }
 
 /// Starts a release's cluster and checks its data.
@@ -34,7 +62,7 @@ fn open(commit: &str) -> UpCluster {
 
 fn open_with_regions(commit: &str, region_count: usize) -> UpCluster {
     let up = UpCluster::new();
-    unpack(commit, &up);
+    unpack(commit, &up.data);
     up.up(&[]).with_code(0);
 
     // The keys were written before and after splits and merges.
@@ -42,8 +70,7 @@ fn open_with_regions(commit: &str, region_count: usize) -> UpCluster {
         .run(&["kv", "scan", "--prefix", "key/", "--limit", "1000", "-o", "plain"])
         .with_code(0)
         .stdout;
-    let lines: Vec<String> = (0..600).map(|n| format!("key/{n:04}\tvalue {n}")).collect();
-    assert_eq!(pairs.lines().collect::<Vec<_>>(), lines);
+    assert_numbered_keys(&pairs);
     let regions = up.run(&["region", "list", "-o", "plain"]).with_code(0).stdout;
     assert_eq!(regions.lines().count(), region_count, "{regions}");
     let settings = up.run(&["settings", "list", "-o", "plain"]).with_code(0).stdout;
@@ -344,11 +371,11 @@ fn version_10_cluster_upgrades_with_disjoint_watched_keys() {
 fn a_backup_of_format_2_is_restored() {
     let up = UpCluster::new();
     up.first_up(1, 3).with_code(0);
-    unpack("8b91ee6-backup", &up);
+    unpack("8b91ee6-backup", &up.data);
     let stdout_of = |arguments: &[&str]| up.run(arguments).with_code(0).stdout;
     stdout_of(&["backup", "restore", up.data.join("backups").to_str().unwrap(), "latest"]);
     let pairs = stdout_of(&["kv", "scan", "--prefix", "key/", "--limit", "1000", "-o", "plain"]);
-    assert!(pairs.lines().eq((0..600).map(|n| format!("key/{n:04}\tvalue {n}"))), "{pairs}");
+    assert_numbered_keys(&pairs);
     let left = stdout_of(&["kv", "ttl", "lease"]);
     assert!(left.trim().parse::<u64>().is_ok_and(|seconds| seconds > 0), "{left}");
     let versions = stdout_of(&["txn", "show", "key0000000000003", "-o", "plain"]);
@@ -398,6 +425,7 @@ fn version_6_cluster_gets_transactions_after_the_upgrade() {
 
 #[test]
 fn version_5_cluster_upgrades() {
+    let _ports = OLDEST_PORTS.lock().unwrap_or_else(PoisonError::into_inner);
     let up = open("f1725df");
     // The old value size limit of 1 MiB applies until the cluster version is raised.
     let large = up.home().join("large");
