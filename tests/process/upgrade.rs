@@ -63,6 +63,14 @@ fn raise_version(cluster: &Cluster) {
     });
 }
 
+/// Asserts that members of both releases have stored the same bytes for the same log entries.
+#[track_caller]
+fn check_placement(cluster: &Cluster, version: u32) {
+    if version >= Feature::ConsistencyChecks.since() {
+        crate::consistency::expect(cluster, "placement", 0, "consistent");
+    }
+}
+
 fn assert_start_refused(process: &mut TestProcess, fragments: &[&str]) {
     process.assert_exits_with_error(TIMEOUT, fragments);
     println!("{}: {}", process.name, process.log_text().lines().last().unwrap());
@@ -118,6 +126,7 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
         // A store of one release proposes a split, and stores of the other release apply it.
         let key = vec![prefixes[machine], b'~'];
         split(&cluster, version, vec![key.into()]).await;
+        check_placement(&cluster, version);
     }
     // Binaries that know cluster version 8 have the current on-disk format, so a downgrade works
     // until the cluster version is raised.
@@ -127,6 +136,7 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
             restart(&mut cluster.placements[0], next);
             cluster.wait_healthy().await;
             load.wait_for_progress(&prefixes, 20, TIMEOUT).await;
+            check_placement(&cluster, version);
         }
     }
     assert_eq!(cluster.wait_healthy().await.cluster_version, version);

@@ -70,10 +70,12 @@ async fn rules_quotas_and_passwords_hold_through_a_rolling_upgrade() {
         cluster.make_placement_leader(MACHINES - 1).await;
         restart(&mut cluster.stores[machine], &program());
         cluster.check_step(&format!("store-{machine}")).await;
+        cluster.check_new_records(&older, &format!("store-{machine}"));
 
         restart(&mut cluster.placements[machine], &program());
         cluster.make_placement_leader(machine).await;
         cluster.check_step(&format!("placement-{machine}")).await;
+        cluster.check_new_records(&older, &format!("placement-{machine}"));
 
         restart(&mut cluster.gateways[machine], &program());
         cluster.check_step(&format!("gateway-{machine}")).await;
@@ -241,6 +243,20 @@ impl SecureCluster {
             assert_eq!(refusal(user.probe(ETCD_FULL).await), NO_SPACE);
         }
         self.check_data(step, &users).await;
+    }
+
+    /// Has placement write records of several kinds, and asserts that its members have stored the
+    /// same bytes, whichever release they run.
+    fn check_new_records(&self, older: &Path, name: &str) {
+        let run = |arguments: &[&str]| self.run(older, arguments).with_code(0);
+        run(&["settings", "set", &format!("placement.rules={RULE}"), "merge.at_once=7"]);
+        run(&["keyspace", "create", name]);
+        run(&["role", "grant", &format!("{name}=read:{name}/")]);
+        run(&["password", "set", name, "--file=password"]);
+        run(&["quota", "set", &format!("{name}/"), "--size=1GB"]);
+        let rows = self.json(&["region", "check", "placement"]);
+        assert_eq!(rows[0]["verdict"], "consistent", "{rows}");
+        assert_eq!(rows[0]["checked"].as_array().unwrap().len(), MACHINES, "{rows}");
     }
 
     async fn check_rule(&self) {
