@@ -35,6 +35,12 @@ fn unpack(commit: &str, into: &Path) {
     assert!(tar.unwrap().success());
 }
 
+/// Runs a command whose arguments have no spaces, and returns its output. It must succeed.
+#[track_caller]
+fn stdout_of(up: &UpCluster, line: &str) -> String {
+    up.run(&Vec::from_iter(line.split(' '))).with_code(0).stdout
+}
+
 /// Asserts that a scan has printed the 600 keys that every archive has.
 #[track_caller]
 fn assert_numbered_keys(pairs: &str) {
@@ -244,17 +250,16 @@ fn version_17_cluster_moves_no_data_until_its_rules_are_corrected() {
 #[test]
 fn version_16_cluster_keeps_its_data_and_its_learners_until_they_are_pruned() {
     let up = check_upgrade_with_feed("f6be2c8c");
-    let stdout_of = |line: &str| up.run(&Vec::from_iter(line.split(' '))).with_code(0).stdout;
-    let learners = || stdout_of("region list -o plain").matches("(learner)").count();
+    let learners = || stdout_of(&up, "region list -o plain").matches("(learner)").count();
     let status = || up.run(&["status", "-o", "plain"]).stdout;
     let advice = "2 learners of unknown purpose that no rule needs, run `quorate member prune`";
     assert!(status().contains(advice), "{}", status());
     assert_eq!(learners(), 3);
     up.run(&["member", "prune", "s999999"]).assert_fails(1, &["s999999 is not known"]);
-    assert_eq!(stdout_of("member prune -o plain"), "2\n");
+    assert_eq!(stdout_of(&up, "member prune -o plain"), "2\n");
     until("only the rule's learner is left", RECOVERY_TIMEOUT, || match learners() {
         1 => Ok(()),
-        _ => Err(stdout_of("member list")),
+        _ => Err(stdout_of(&up, "member list")),
     });
     assert!(!status().contains("prune"), "{}", status());
 }
@@ -295,25 +300,24 @@ fn check_upgrade_with_feed(commit: &str) -> UpCluster {
 
 /// Raises the cluster version and restarts the cluster, under a change feed.
 fn check_upgrade(up: &UpCluster) {
-    let stdout_of = |line: &str| up.run(&Vec::from_iter(line.split(' '))).with_code(0).stdout;
     let check = || {
-        assert_eq!(stdout_of("kv get --txn account"), "before\n");
-        assert_eq!(stdout_of("kv get large --raw"), "v".repeat(100_000));
-        assert_eq!(stdout_of("kv get key/0599"), "value 599\n");
-        assert!(stdout_of("kv ttl lease").trim().parse::<u64>().unwrap() > 0);
+        assert_eq!(stdout_of(up, "kv get --txn account"), "before\n");
+        assert_eq!(stdout_of(up, "kv get large --raw"), "v".repeat(100_000));
+        assert_eq!(stdout_of(up, "kv get key/0599"), "value 599\n");
+        assert!(stdout_of(up, "kv ttl lease").trim().parse::<u64>().unwrap() > 0);
     };
     check();
     // A feed that starts before the upgrade resumes after it.
     let watch_stderr =
         up.run(&["kv", "watch", "--txn", "account", "--limit", "0"]).with_code(0).stderr;
     let position = &watch_stderr[watch_stderr.rfind("--").unwrap()..];
-    stdout_of(&format!("settings set cluster_version={KNOWN_VERSION}"));
+    stdout_of(up, &format!("settings set cluster_version={KNOWN_VERSION}"));
     up.down().with_code(0);
     up.up(&[]).with_code(0);
     check();
-    stdout_of("kv put --txn account after");
+    stdout_of(up, "kv put --txn account after");
     let commit =
-        stdout_of(&format!("kv watch --txn account --previous --limit 1 {}", position.trim()));
+        stdout_of(up, &format!("kv watch --txn account --previous --limit 1 {}", position.trim()));
     assert!(commit.starts_with("put\taccount\tafter\tbefore\n"), "{commit}");
 }
 

@@ -8,7 +8,7 @@ use quorate_engine::{Cf, Reader as _, RocksEngine, RocksOptions};
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_test_support::{UpCluster, until};
 
-use super::{assert_consistent, assert_numbered_keys, unpack};
+use super::{assert_consistent, assert_numbered_keys, stdout_of, unpack};
 use crate::RECOVERY_TIMEOUT;
 use crate::rules::json;
 use crate::security::{dialer, https};
@@ -107,11 +107,6 @@ fn check_data(up: &UpCluster) {
     assert_eq!(column(up, "keyspace", "name"), ["DEFAULT", "kept"]);
     assert_eq!(column(up, "password", "name"), ["shop"]);
     assert_eq!(column(up, "quota", "prefix"), ["shop/"]);
-}
-
-#[track_caller]
-fn stdout_of(up: &UpCluster, line: &str) -> String {
-    up.run(&Vec::from_iter(line.split(' '))).with_code(0).stdout
 }
 
 /// Returns one column of a command's `list`.
