@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Describes a fork, in the errors of all consumers.
-pub const FORKED: &str = quorate_wire::reason::FORKED;
+pub const FORKED: &str = quorate_proto::reason::FORKED;
 /// Interval between checks while nothing indicates a fork.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long responses wait for placement if no store has started since the last check.

@@ -16,16 +16,12 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_proto::wire::tikvpb::{
-    self as public, batch_commands_request::request::Cmd as PublicCmd,
+use quorate_proto::wire::raw::OperationId;
+use quorate_proto::wire::tikvpb::batch_commands_request::Request;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::{
+    Cmd as PublicCmd, Cmd as RequestCmd,
 };
-use quorate_wire::{
-    raw::OperationId,
-    tikvpb::{
-        OnceRequest,
-        batch_commands_request::{Request, request::Cmd as RequestCmd},
-    },
-};
+use quorate_proto::wire::tikvpb::{self as public, OnceRequest};
 
 use crate::transport::io::Io;
 

@@ -7,8 +7,7 @@
 
 use std::sync::Arc;
 
-use quorate_proto::wire::raw::WatchResponse;
-use quorate_wire::raw::{Cursor, OperationId};
+use quorate_proto::wire::raw::{Cursor, OperationId, WatchResponse};
 
 pub use crate::{
     base::limits::TxnLimits,

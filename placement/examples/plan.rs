@@ -22,8 +22,8 @@ use quorate_placement::core::cluster::stores::{PersistedStoreState, StoreContact
 use quorate_placement::core::cluster::tree::{RegionStats, RegionStatus, RegionTree};
 use quorate_placement::core::scheduling::schedulers::Schedulers;
 use quorate_placement::core::scheduling::view::{ClusterView, Sources};
+use quorate_proto::wire::placement::TrafficCounts;
 use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId, Term};
-use quorate_wire::placement::TrafficCounts;
 
 /// The system allocator, wrapped to count the bytes in use.
 struct CountingAllocator;

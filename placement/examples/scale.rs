@@ -23,8 +23,8 @@ use quorate_placement::core::replicated::command::{
     CLUSTER_VERSION, Command, CommandOutcome, PlacementMember, StoreJoinRequest,
 };
 use quorate_placement::core::replicated::state::ClusterState;
+use quorate_proto::wire::placement::{RegionReport, RegionTraffic, StoreReport, TrafficCounts};
 use quorate_proto::{Epoch, KeyRange, NodeId, Peer, PeerId, Region, RegionId, Role, StoreId, Term};
-use quorate_wire::placement::{RegionReport, RegionTraffic, StoreReport, TrafficCounts};
 
 const ZONES: u64 = 3;
 /// Scheduling rounds per second.

@@ -1,10 +1,10 @@
 //! Errors that keep a placement member from starting or force it to stop.
 
 use quorate_engine::EngineError;
+use quorate_proto::reason;
 use quorate_proto::text::plural;
+use quorate_proto::version::Feature;
 use quorate_server::listen::ListenError;
-use quorate_wire::reason;
-use quorate_wire::version::Feature;
 use thiserror::Error;
 
 /// Completes the engine's advice to start with an empty directory.

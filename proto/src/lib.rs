@@ -1,4 +1,5 @@
-//! Wire messages of Quorate, and the domain types parsed from them.
+//! Wire messages of Quorate, and the domain types parsed from them. This crate is not a stable
+//! API: applications use what `quorate-client` exports.
 //!
 //! The client protocol ([`wire::pdpb`], [`wire::tikvpb`], [`wire::kvrpcpb`]…) is wire-compatible
 //! with TiKV. It uses TiKV's names and field numbers, and defines only the subset that Quorate
@@ -9,32 +10,44 @@
 //! other code need not handle missing fields.
 
 pub mod access;
-#[doc(hidden)]
+pub mod alignment;
 pub mod backoff;
+pub mod change_id;
 pub mod checksum;
+pub mod clock_offset;
 pub mod codec;
-#[doc(hidden)]
+pub mod footprint;
 pub mod forwarding;
-#[doc(hidden)]
+pub mod generation;
 pub mod history;
+pub mod identity;
 pub mod ids;
 pub mod key;
+pub mod keys;
 pub mod keyspace;
+pub mod legacy;
 pub mod limits;
 pub mod memcomparable;
-#[doc(hidden)]
+pub mod metadata;
+pub mod phrase;
+pub mod quota;
+pub mod range_set;
 pub mod rate_limit;
+pub mod readiness;
+pub mod reason;
 mod recovery;
 pub mod region;
-#[doc(hidden)]
+pub mod route;
 pub mod store_state;
-#[doc(hidden)]
 pub mod text;
+pub mod tikv_checksum;
 pub mod timestamp;
 pub mod tls;
+pub mod version;
 pub mod wire;
 
 pub use ids::{LogIndex, NodeId, PeerId, RegionId, StoreId, Term};
+pub use range_set::RangeSet;
 pub use region::{Epoch, InvalidRegion, KeyRange, Peer, Region, Role};
 pub use timestamp::Tso;
 
@@ -44,7 +57,6 @@ pub use timestamp::Tso;
 pub const USER_AGENT: &str = "quorate-client";
 
 /// Returns true if the value of a `user-agent` header belongs to Quorate's own SDK.
-#[doc(hidden)]
 pub fn is_sdk_user_agent(value: &[u8]) -> bool {
     value.starts_with(USER_AGENT.as_bytes())
 }

@@ -210,7 +210,7 @@ async fn a_copy_of_placement_reuses_no_id_and_clients_follow_a_copy_of_everythin
     eventually("the region outranks those that placement has forgotten", TIMEOUT, || async {
         let found = placement.get_region(Bytes::from("a")).await.map_err(|it| it.to_string())?;
         let epoch = found.region.epoch;
-        (quorate_wire::generation::of(epoch.version) > 0).then_some(()).ok_or(format!("{epoch:?}"))
+        (quorate_proto::generation::of(epoch.version) > 0).then_some(()).ok_or(format!("{epoch:?}"))
     })
     .await;
 }

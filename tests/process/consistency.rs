@@ -4,10 +4,11 @@
 use prost::Message as _;
 use quorate_engine::{Cf, Engine as _, RocksEngine, RocksOptions, WriteBatch};
 use quorate_proto::memcomparable;
-use quorate_proto::wire::placement_state::{ChangedSettings, Record, Setting, record::Kind};
+use quorate_proto::wire::consistency::CheckRequest;
+use quorate_proto::wire::consistency::consistency_client::ConsistencyClient;
+use quorate_proto::wire::placement_state::record::Kind;
+use quorate_proto::wire::placement_state::{ChangedSettings, Record, Setting};
 use quorate_test_support::{Cluster, ClusterShape, TestProcess, eventually, until};
-use quorate_wire::consistency::CheckRequest;
-use quorate_wire::consistency::consistency_client::ConsistencyClient;
 use serde_json::{Value, json};
 
 use crate::conditions::{TIMEOUT, await_event, metric};

@@ -3,14 +3,15 @@
 use std::path::Path;
 use std::process::Command;
 
+use quorate_proto::identity::{MISDIRECTED, Recipient};
 use quorate_proto::tls::Dialer;
+use quorate_proto::wire::health::HealthCheckRequest;
+use quorate_proto::wire::health::health_client::HealthClient;
 use quorate_proto::{NodeId, StoreId};
 use quorate_test_support::{
     Cluster, ClusterPermit, ClusterShape, FakeDns, TestProcess, eventually, free_pair, free_port,
     isolated, members_flag, program, run_to_exit, until,
 };
-use quorate_wire::health::{HealthCheckRequest, health_client::HealthClient};
-use quorate_wire::identity::{MISDIRECTED, Recipient};
 
 use crate::placement_growth::{PROMOTION_TIMEOUT as TIMEOUT, all_active, members};
 use crate::retried;

@@ -2,14 +2,18 @@
 
 use bytes::Bytes;
 use quorate_proto::memcomparable::encode;
+use quorate_proto::wire::kvrpcpb::*;
 use quorate_proto::wire::metapb;
+use quorate_proto::wire::pdpb::{
+    GetRegionRequest, GetRegionResponse, GetStoreRequest, GetStoreResponse,
+};
+use quorate_proto::wire::tikvpb::BatchCommandsRequest;
+use quorate_proto::wire::tikvpb::batch_commands_request::Request;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::tikvpb::tikv_client::TikvClient;
 use quorate_test_support::tikv::TikvConnection;
 use quorate_test_support::{Cluster, ClusterShape, eventually};
-use quorate_wire::kvrpcpb::*;
-use quorate_wire::pdpb::{GetRegionRequest, GetRegionResponse, GetStoreRequest, GetStoreResponse};
-use quorate_wire::tikvpb::batch_commands_request::{Request, request::Cmd as RequestCmd};
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
-use quorate_wire::tikvpb::{BatchCommandsRequest, tikv_client::TikvClient};
 use tikv_client::{RawClient, TransactionClient};
 
 use crate::RECOVERY_TIMEOUT;

@@ -8,8 +8,10 @@ use std::cell::Cell;
 
 use quorate_client::{Client, ReadFrom};
 use quorate_proto::tls::Dialer;
+use quorate_proto::wire::kvrpcpb::{
+    Mutation, Op, PessimisticLockRequest, PrewriteRequest, RawPutRequest,
+};
 use quorate_test_support::{Cluster, ClusterShape, StuckDisk, TestProcess, eventually};
-use quorate_wire::kvrpcpb::{Mutation, Op, PessimisticLockRequest, PrewriteRequest, RawPutRequest};
 use serde_json::Value;
 
 use crate::conditions::{TIMEOUT, metric};

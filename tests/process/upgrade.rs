@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::limits::{KNOWN_VERSION, ROLES_AND_RESTORE_SINCE};
+use quorate_proto::version::Feature;
 use quorate_test_support::{
     Cluster, ClusterShape, TestProcess, eventually, isolated, program, run_to_exit, split_keys,
     until,
 };
 use quorate_tests::etcd::{Activity, GrpcLoad, split_or_merge};
-use quorate_wire::version::Feature;
 
 use crate::etcd::session::{LONG_TTL, Session, next_keys};
 use crate::load::{LoadOptions, TestLoad};

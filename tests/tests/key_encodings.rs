@@ -13,8 +13,8 @@ mod cluster;
 
 use std::collections::BTreeSet;
 
-use quorate_proto::checksum::Checksum;
 use quorate_proto::memcomparable::{encode, up};
+use quorate_proto::tikv_checksum::Checksum;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};

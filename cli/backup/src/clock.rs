@@ -5,7 +5,7 @@
 
 use quorate_client::PlacementClient;
 use quorate_consensus::shell::clock::wall_ms;
-use quorate_wire::clock_offset::describe_offset;
+use quorate_proto::clock_offset::describe_offset;
 
 /// How far placement's clock is ahead, in milliseconds; negative if it is behind. Change log
 /// segments store this message.

@@ -8,7 +8,7 @@ use quorate_client::history::{HistoryGuard, is_fork};
 use quorate_client::{Client, Error};
 use quorate_proto::Tso;
 use quorate_proto::access::{BACKUP_HOLD, BACKUP_SERVICE};
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::version::{Feature, allows};
 use tokio::{sync::mpsc, task::JoinHandle};
 
 use crate::chunk::Chunker;

@@ -2,9 +2,9 @@
 
 use quorate_client::Client;
 use quorate_proto::Tso;
+use quorate_proto::version::Feature;
 use quorate_proto::wire::placement::keyspace_entry::State;
 use quorate_proto::wire::placement::{KeyspaceChange, KeyspaceEntry};
-use quorate_wire::version::Feature;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{BackupError, BackupResult};

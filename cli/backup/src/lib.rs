@@ -58,8 +58,8 @@ mod upload;
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_wire::reason;
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::reason;
+use quorate_proto::version::{Feature, allows};
 use tokio::task::JoinHandle;
 
 use crate::error::{BackupError, BackupResult};

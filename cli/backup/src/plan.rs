@@ -2,8 +2,8 @@
 //! and picks the split keys between them.
 
 use bytes::Bytes;
+use quorate_proto::keys::KeyKind;
 use quorate_proto::limits::{MAX_KEY_BYTES, SENTINEL_START};
-use quorate_wire::keys::KeyKind;
 
 use crate::manifest::{ChunkEntry, DataKind};
 

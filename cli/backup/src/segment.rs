@@ -5,8 +5,9 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_proto::{Tso, history::TimestampHistory, wire::placement::KeyspaceEntry};
-use quorate_wire::placement::SavedConfiguration;
+use quorate_proto::Tso;
+use quorate_proto::history::TimestampHistory;
+use quorate_proto::wire::placement::{KeyspaceEntry, SavedConfiguration};
 
 use crate::chunk;
 use crate::clock::ClockLead;

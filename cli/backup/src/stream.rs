@@ -13,8 +13,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorate_client::history::{FORKED, HistoryGuard, is_fork};
 use quorate_client::{Client, Timestamp};
-use quorate_proto::{Tso, access::BACKUP_SERVICE};
-use quorate_wire::version::Feature;
+use quorate_proto::Tso;
+use quorate_proto::access::BACKUP_SERVICE;
+use quorate_proto::version::Feature;
 
 use crate::capture::{ChangeCapture, StreamError};
 use crate::change_log::{self, ChangeLogs, show_end};

@@ -1,14 +1,14 @@
 //! Shows region bounds as typed keys, and finds the kind of key that flags name.
 //!
-//! [`quorate_wire::keys`] does the translation. This module adds the names of keyspaces and the
+//! [`quorate_proto::keys`] does the translation. This module adds the names of keyspaces and the
 //! output formats.
 
 use std::collections::BTreeMap;
 
 use quorate_client::PlacementClient;
+use quorate_proto::keys::{KeyKind, TypedKey};
 use quorate_proto::wire::placement::keyspace_entry::State;
 use quorate_proto::{KeyRange, key, keyspace};
-use quorate_wire::keys::{KeyKind, TypedKey};
 use serde_json::{Value, json};
 
 use crate::exit::{CliFailure, CliResult};

@@ -2,7 +2,7 @@
 //!
 //! [`Error`] is exhaustive, so a new cause cannot get a variant there. It gets a category instead.
 
-use quorate_wire::reason::{self, Cause};
+use quorate_proto::reason::{self, Cause};
 
 use super::error::Error;
 
@@ -92,8 +92,9 @@ impl Error {
 mod tests {
     use std::time::Duration;
 
-    use quorate_proto::{RegionId, StoreId, Tso, access::AccessDenial};
-    use quorate_wire::version::Feature;
+    use quorate_proto::access::AccessDenial;
+    use quorate_proto::version::Feature;
+    use quorate_proto::{RegionId, StoreId, Tso};
 
     use super::*;
 

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use quorate_proto::KeyRange;
-use quorate_wire::keys::ETCD_PREFIX;
+use quorate_proto::keys::ETCD_PREFIX;
 
 use super::error::{Error, Result};
 

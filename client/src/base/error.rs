@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_wire::reason::{self, Cause};
+use quorate_proto::reason::{self, Cause};
 use thiserror::Error as ThisError;
 
 /// The error of an operation. It is cheap to clone. Use [`Error::category`] to decide how to

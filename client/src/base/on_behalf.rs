@@ -7,9 +7,8 @@ use std::{
 
 use bytes::Bytes;
 use quorate_budgets::ClientId;
-use quorate_wire::{
-    kvrpcpb::NamedClient, tikvpb::batch_commands_request::request::Cmd as RequestCmd,
-};
+use quorate_proto::wire::kvrpcpb::NamedClient;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 /// The client whose share of the stores a transactional request uses. The default is the sender
 /// itself. This is not a stable API.

@@ -5,8 +5,7 @@ use std::ops::{
     Bound, Range, RangeBounds, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive,
 };
 
-use quorate_proto::KeyRange;
-use quorate_range_set::RangeSet;
+use quorate_proto::{KeyRange, RangeSet};
 
 /// A key range: `"a".."b"`, `"a"..`, `..=b"z"`, `..`, a pair of [`Bound`]s, [`prefix`] or [`only`].
 pub trait IntoKeyRange {

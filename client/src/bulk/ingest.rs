@@ -9,12 +9,13 @@ use std::{
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
 use prost::Message as _;
-use quorate_proto::{StoreId, limits::PAIR_OVERHEAD, memcomparable};
-use quorate_wire::ingest::{
-    IngestChunk, IngestHeader, IngestRecord, IngestRecords, ingest_chunk::Part,
-    ingest_client::IngestClient,
-};
-use quorate_wire::{kvrpcpb::Context, metadata::UPLOAD_ID};
+use quorate_proto::limits::PAIR_OVERHEAD;
+use quorate_proto::metadata::UPLOAD_ID;
+use quorate_proto::wire::ingest::ingest_chunk::Part;
+use quorate_proto::wire::ingest::ingest_client::IngestClient;
+use quorate_proto::wire::ingest::{IngestChunk, IngestHeader, IngestRecord, IngestRecords};
+use quorate_proto::wire::kvrpcpb::Context;
+use quorate_proto::{StoreId, memcomparable};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status};

@@ -8,8 +8,10 @@ mod ingest;
 use std::fmt;
 
 use bytes::Buf as _;
-use quorate_proto::{KeyRange, limits::EXPIRY_CF};
-use quorate_wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as RequestCmd};
+use quorate_proto::KeyRange;
+use quorate_proto::limits::EXPIRY_CF;
+use quorate_proto::wire::kvrpcpb;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 pub use self::ingest::Ingestion;
 pub use crate::base::record::BulkRecord;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use quorate_proto::{KeyRange, limits::MAX_FEED_LOCKS};
-use quorate_range_set::RangeSet;
-use quorate_wire::kvrpcpb::{LockInfo, Op};
+use quorate_proto::limits::MAX_FEED_LOCKS;
+use quorate_proto::wire::kvrpcpb::{LockInfo, Op};
+use quorate_proto::{KeyRange, RangeSet};
 
 use crate::{
     base::{

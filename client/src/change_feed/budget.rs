@@ -1,7 +1,7 @@
 //! Lets a store limit the memory of the feeds that it runs for gRPC clients.
 
 use futures::future::BoxFuture;
-use quorate_wire::change_feed::Page;
+use quorate_proto::wire::change_feed::Page;
 
 /// Decides which pages a feed may keep. Public only for stores: this is not a stable API.
 pub trait PageBudget: Send + Sync {

@@ -17,12 +17,11 @@ use futures::{
     future::{BoxFuture, Either, join_all, select},
     stream,
 };
-use quorate_proto::{KeyRange, StoreId, Tso, history::tag_of, key};
-use quorate_range_set::RangeSet;
-use quorate_wire::{
-    change_feed::{ReadRequest, Retry, read_response::Result as ReadResult},
-    kvrpcpb::LockInfo,
-};
+use quorate_proto::history::tag_of;
+use quorate_proto::wire::change_feed::read_response::Result as ReadResult;
+use quorate_proto::wire::change_feed::{ReadRequest, Retry};
+use quorate_proto::wire::kvrpcpb::LockInfo;
+use quorate_proto::{KeyRange, RangeSet, StoreId, Tso, key};
 
 use super::{
     Demand, FeedError, FeedEvent, FeedMerger, FeedOptions, NextRound, PageBudget,

@@ -8,13 +8,12 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use prost::Message as _;
-use quorate_proto::{
-    KeyRange, Peer, Region, StoreId, Tso,
-    limits::{MAX_FEED_LOCKS, MAX_FEED_PAGE_BYTES},
+use quorate_proto::limits::{MAX_FEED_LOCKS, MAX_FEED_PAGE_BYTES};
+use quorate_proto::wire::change_feed::page::Entry;
+use quorate_proto::wire::change_feed::{
+    Change, Page, Position, ReadRequest, WaitRequest, read_request,
 };
-use quorate_wire::change_feed::{
-    Change, Page, Position, ReadRequest, WaitRequest, page::Entry, read_request,
-};
+use quorate_proto::{KeyRange, Peer, Region, StoreId, Tso};
 
 use super::{Commit, FeedEvent, FeedOptions, KeyChange};
 use crate::placement::Timestamp;

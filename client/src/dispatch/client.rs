@@ -13,11 +13,11 @@ use std::{
 use bytes::Bytes;
 use futures::FutureExt as _;
 use parking_lot::Mutex;
+use quorate_proto::alignment::Alignment;
+use quorate_proto::wire::kvrpcpb;
+use quorate_proto::wire::raw::OperationId;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_proto::{KeyRange, Peer, Region, RegionId};
-use quorate_wire::{
-    alignment::Alignment, kvrpcpb, raw::OperationId,
-    tikvpb::batch_commands_request::request::Cmd as RequestCmd,
-};
 use tokio::runtime::Handle;
 
 use super::{

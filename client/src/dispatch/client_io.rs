@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_wire::alignment::BLOCK_TIMESTAMPS;
+use quorate_proto::alignment::BLOCK_TIMESTAMPS;
 
 use super::client::Client;
 use crate::{

@@ -13,11 +13,11 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use quorate_proto::{Peer, Region, Role, StoreId};
-use quorate_wire::{
-    kvrpcpb, raw::OperationId, reason, tikvpb::batch_commands_request::request::Cmd as RequestCmd,
-    version::Feature,
-};
+use quorate_proto::version::Feature;
+use quorate_proto::wire::kvrpcpb;
+use quorate_proto::wire::raw::OperationId;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::{Peer, Region, Role, StoreId, reason};
 use tracing::{debug_span, trace};
 
 use super::client::Inner;

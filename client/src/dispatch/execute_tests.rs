@@ -2,10 +2,9 @@
 
 use futures::{FutureExt, executor::block_on};
 use parking_lot::Mutex;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::{errorpb, metapb};
 use quorate_proto::{StoreId, Tso};
-use quorate_wire::{
-    errorpb, metapb, tikvpb::batch_commands_response::response::Cmd as ResponseCmd,
-};
 
 use super::*;
 use crate::{

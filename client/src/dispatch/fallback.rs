@@ -17,8 +17,9 @@ use futures::{
     future::{BoxFuture, Either, FusedFuture as _, select},
     stream::FuturesUnordered,
 };
-use quorate_proto::{Peer, Region, StoreId, backoff::Backoff};
-use quorate_wire::placement::LocateRequest;
+use quorate_proto::backoff::Backoff;
+use quorate_proto::wire::placement::LocateRequest;
+use quorate_proto::{Peer, Region, StoreId};
 use tracing::debug;
 
 use super::{client::Inner, execute::RegionLookup};

@@ -4,7 +4,8 @@
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use quorate_wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as RequestCmd};
+use quorate_proto::wire::kvrpcpb;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::{
     client::Inner,

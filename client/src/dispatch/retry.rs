@@ -10,9 +10,8 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use quorate_proto::{Peer, Region, key};
-use quorate_wire::reason;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
+use quorate_proto::{Peer, Region, key, reason};
 use tracing::debug;
 
 use super::{

@@ -43,10 +43,10 @@ impl PlacementClient {
     pub async fn full_list_regions(
         &self,
         request: wire::ListRegionsRequest,
-    ) -> Result<quorate_wire::placement::ListRegionsResponse> {
+    ) -> Result<quorate_proto::wire::placement::ListRegionsResponse> {
         let call = |channel| {
             let request = request.clone();
-            let admin = quorate_wire::placement::admin_client::AdminClient::new(channel);
+            let admin = quorate_proto::wire::placement::admin_client::AdminClient::new(channel);
             async move { admin.max_decoding_message_size(DECODE_BYTES).list_regions(request).await }
         };
         self.core.call("list_regions", self.deadline(), call).await
@@ -158,7 +158,7 @@ impl PlacementClient {
     /// # Errors
     /// As [`Self::change_settings`]. Rejected before cluster version 17, or if the store is unknown.
     pub async fn prune_learners(&self, store: Option<quorate_proto::StoreId>) -> Result<u64> {
-        use quorate_wire::placement::admin_client::AdminClient;
+        use quorate_proto::wire::placement::admin_client::AdminClient;
         let request = wire::PruneLearnersRequest { store_id: store.map_or(0, |store| store.0) };
         let call = |channel: Link, request| async move {
             AdminClient::new(channel).prune_learners(request).await
@@ -234,9 +234,11 @@ impl PlacementClient {
     pub async fn full_events(
         &self,
         request: wire::EventsRequest,
-    ) -> Result<Streaming<quorate_wire::placement::Event>> {
+    ) -> Result<Streaming<quorate_proto::wire::placement::Event>> {
         let call = |channel| async move {
-            quorate_wire::placement::admin_client::AdminClient::new(channel).events(request).await
+            quorate_proto::wire::placement::admin_client::AdminClient::new(channel)
+                .events(request)
+                .await
         };
         self.core.call("events", self.deadline(), call).await
     }

@@ -1,8 +1,8 @@
 //! The calls with which a backup reads a cluster's configuration, and a restore sets it. They are
 //! not a stable API.
 
-use quorate_wire::placement::backups_client::BackupsClient;
-use quorate_wire::placement::{
+use quorate_proto::wire::placement::backups_client::BackupsClient;
+use quorate_proto::wire::placement::{
     CheckRestoreRequest, ConfigurationRequest, ConfigurationResponse, CountMisplacedRequest,
     RestoreSettingsRequest,
 };

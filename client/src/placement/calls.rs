@@ -3,11 +3,10 @@
 use std::time::Instant;
 
 use futures::Stream;
-use quorate_proto::{
-    Region, RegionId, StoreId,
-    wire::placement::{self as wire, placement_client::PlacementClient as Wire},
-};
-use quorate_wire::{metadata::MAX_WAIT_MS, placement as internal};
+use quorate_proto::metadata::MAX_WAIT_MS;
+use quorate_proto::wire::placement::placement_client::PlacementClient as Wire;
+use quorate_proto::wire::{placement as internal, placement as wire};
+use quorate_proto::{Region, RegionId, StoreId};
 use tonic::Streaming;
 
 use super::PlacementClient;

@@ -8,8 +8,9 @@ use std::error::Error as _;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_wire::change_id::{CHANGE_ID, CHANGE_REFUSED, ChangeId};
-use quorate_wire::placement::{BeginChangeRequest, admin_client::AdminClient};
+use quorate_proto::change_id::{CHANGE_ID, CHANGE_REFUSED, ChangeId};
+use quorate_proto::wire::placement::BeginChangeRequest;
+use quorate_proto::wire::placement::admin_client::AdminClient;
 use tonic::{Code, ConnectError, Request, Response, Status};
 
 use super::PlacementClient;

@@ -11,10 +11,11 @@ use futures::{
     future::{BoxFuture, join_all},
     stream::FuturesUnordered,
 };
+use quorate_proto::identity::DEFAULT_NODE_PORT;
+use quorate_proto::metadata::KNOWN_MEMBERS;
 use quorate_proto::tls::{Dialer, is_handshake_failure};
-use quorate_proto::wire::pdpb::{self, pd_client::PdClient};
-use quorate_wire::identity::DEFAULT_NODE_PORT;
-use quorate_wire::metadata::KNOWN_MEMBERS;
+use quorate_proto::wire::pdpb;
+use quorate_proto::wire::pdpb::pd_client::PdClient;
 use tonic::{
     Code, Status,
     body::Body,

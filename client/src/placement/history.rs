@@ -2,10 +2,9 @@
 //! replicas. They are not a stable API.
 
 use quorate_proto::Tso;
+use quorate_proto::wire::placement::conditions_client::ConditionsClient;
 use quorate_proto::wire::placement::history_client::HistoryClient;
-use quorate_proto::wire::placement::{ForkRequest, HistoryRequest, HistoryResponse};
-use quorate_wire::placement::CheckFinding;
-use quorate_wire::placement::conditions_client::ConditionsClient;
+use quorate_proto::wire::placement::{CheckFinding, ForkRequest, HistoryRequest, HistoryResponse};
 use tonic::{Code, Response, Status};
 
 use super::PlacementClient;

@@ -7,7 +7,7 @@
 use std::{future::ready, sync::Arc, time::Instant};
 
 use futures::{FutureExt as _, Stream, StreamExt as _};
-use quorate_wire::identity::Recipient;
+use quorate_proto::identity::Recipient;
 use tokio::{
     task::AbortHandle,
     time::{sleep, timeout},

@@ -1,8 +1,8 @@
 //! The calls by which nodes join, report, drain and are removed. They are not a stable API.
 
-use quorate_wire::placement::admin_client::AdminClient;
-use quorate_wire::placement::nodes_client::NodesClient;
-use quorate_wire::placement::{
+use quorate_proto::wire::placement::admin_client::AdminClient;
+use quorate_proto::wire::placement::nodes_client::NodesClient;
+use quorate_proto::wire::placement::{
     CorrectRulesRequest, DrainStoreRequest, NodeOrders, NodeReport, ReachRequest,
     RemoveStoreRequest, RuleWarning,
 };

@@ -1,6 +1,6 @@
 //! Sends an administrative call directly to one store or placement member.
 
-use quorate_wire::identity::Recipient;
+use quorate_proto::identity::Recipient;
 use tonic::{Code, Response, Status};
 
 use super::PlacementClient;

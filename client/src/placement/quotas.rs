@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use prost::Message;
-use quorate_proto::wire::placement as public;
-use quorate_wire::placement::quotas_client::QuotasClient;
-use quorate_wire::placement::{ListQuotasRequest, QuotaChange, QuotaUsage};
+use quorate_proto::wire::placement::quotas_client::QuotasClient;
+use quorate_proto::wire::placement::{self as public, ListQuotasRequest, QuotaChange, QuotaUsage};
 
 use super::PlacementClient;
 use super::history::empty_if_older;
@@ -65,5 +64,5 @@ impl PlacementClient {
 
 /// Converts between the public and the full type of a message.
 fn convert<To: Message + Default>(from: &impl Message) -> To {
-    quorate_wire::transcode(from).expect("both types are the same protobuf message")
+    quorate_proto::transcode(from).expect("both types are the same protobuf message")
 }

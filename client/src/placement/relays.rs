@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
+use quorate_proto::identity::Recipient;
 use quorate_proto::wire::metapb::StoreState;
-use quorate_wire::identity::Recipient;
 
 use super::PlacementClient;
 use crate::connection::{

@@ -2,12 +2,13 @@
 //! (`docs/design/transactions.md#reservations`).
 
 use bytes::Bytes;
+use quorate_proto::StoreId;
+use quorate_proto::identity::Recipient;
+use quorate_proto::limits::MAX_FRAME_BYTES;
 use quorate_proto::wire::placement::reservations_client::ReservationsClient;
 use quorate_proto::wire::placement::{
     EndReservationsRequest, ListReservationsRequest, ReservationEntry,
 };
-use quorate_proto::{StoreId, limits::MAX_FRAME_BYTES};
-use quorate_wire::identity::Recipient;
 
 use super::{PlacementClient, process_call::ProcessCall};
 use crate::base::error::Result;

@@ -1,8 +1,9 @@
 //! The queries for the failures that the cluster tolerates, and for a store's readiness.
 
-use quorate_proto::wire::placement as public;
-use quorate_wire::placement::resilience_client::ResilienceClient;
-use quorate_wire::placement::{ReadinessRequest, ResilienceRequest, ResilienceResponse};
+use quorate_proto::wire::placement::resilience_client::ResilienceClient;
+use quorate_proto::wire::placement::{
+    self as public, ReadinessRequest, ResilienceRequest, ResilienceResponse,
+};
 
 use super::PlacementClient;
 use super::calls::{DECODE_BYTES, status_request};
@@ -16,7 +17,7 @@ impl PlacementClient {
     /// As [`Self::join`]. [`Error::Refused`] if the placement leader runs a
     /// release without this call.
     pub async fn resilience(&self) -> Result<public::ResilienceResponse> {
-        quorate_wire::transcode(&self.full_resilience().await?)
+        quorate_proto::transcode(&self.full_resilience().await?)
             .map_err(|error| Error::Refused { operation: "status", reason: error.to_string() })
     }
 
@@ -27,7 +28,7 @@ impl PlacementClient {
             let request = request.clone();
             async move {
                 let response = ResilienceClient::new(channel).readiness(request).await;
-                quorate_wire::readiness::reason(response).map(tonic::Response::new)
+                quorate_proto::readiness::reason(response).map(tonic::Response::new)
             }
         };
         self.core.call("readiness", self.deadline(), call).await

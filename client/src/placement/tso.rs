@@ -10,8 +10,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_wire::alignment::{BLOCK_TIMESTAMPS, MAX_TIMESTAMPS};
-use quorate_wire::pdpb::{self, pd_client::PdClient};
+use quorate_proto::alignment::{BLOCK_TIMESTAMPS, MAX_TIMESTAMPS};
+use quorate_proto::wire::pdpb;
+use quorate_proto::wire::pdpb::pd_client::PdClient;
 use tokio::sync::{
     mpsc::{self, error::TrySendError},
     oneshot,

@@ -7,7 +7,8 @@ use std::{collections::HashMap, time::Duration};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use quorate_wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as RequestCmd};
+use quorate_proto::wire::kvrpcpb;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::single::ttl_to_seconds;
 use crate::{

@@ -3,15 +3,12 @@
 use std::ops::ControlFlow;
 
 use futures::TryStreamExt as _;
-use quorate_proto::{KeyRange, Region, checksum::Checksum as TikvChecksum};
-use quorate_wire::{
-    checksum::Checksum,
-    kvrpcpb::{self, Context, RawChecksumRequest, RawChecksumResponse},
-    tikvpb::{
-        batch_commands_request::request::Cmd as RequestCmd,
-        batch_commands_response::response::Cmd as ResponseCmd,
-    },
-};
+use quorate_proto::checksum::Checksum;
+use quorate_proto::tikv_checksum::Checksum as TikvChecksum;
+use quorate_proto::wire::kvrpcpb::{self, Context, RawChecksumRequest, RawChecksumResponse};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::{KeyRange, Region};
 
 use crate::{
     base::{

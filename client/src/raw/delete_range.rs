@@ -1,7 +1,8 @@
 //! The deletion of a range of raw keys, which proceeds region by region.
 
+use quorate_proto::wire::kvrpcpb;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_proto::{KeyRange, Region, key};
-use quorate_wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as RequestCmd};
 
 use super::scan::lower_end;
 use crate::{

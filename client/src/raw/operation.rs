@@ -5,15 +5,13 @@ use std::{fmt, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, future::join_all, stream};
-use quorate_proto::{KeyRange, limits::MAX_OPERATION_NAME_BYTES};
-use quorate_wire::{
-    kvrpcpb::Context,
-    raw::{OperationRequest, operation_response::Status},
-    tikvpb::{
-        batch_commands_request::request::Cmd as RequestCmd,
-        batch_commands_response::response::Cmd as ResponseCmd,
-    },
-};
+use quorate_proto::KeyRange;
+use quorate_proto::limits::MAX_OPERATION_NAME_BYTES;
+use quorate_proto::wire::kvrpcpb::Context;
+use quorate_proto::wire::raw::OperationRequest;
+use quorate_proto::wire::raw::operation_response::Status;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::single::{Swap, ttl_to_seconds};
 use crate::{

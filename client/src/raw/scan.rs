@@ -16,8 +16,9 @@ use futures::{
     future::BoxFuture,
     stream::{self, BoxStream},
 };
+use quorate_proto::wire::kvrpcpb;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_proto::{KeyRange, Region, limits};
-use quorate_wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as RequestCmd};
 
 use crate::{
     base::{

@@ -3,16 +3,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::{checksum::crc64, limits::MAX_VALUE_BYTES};
-use quorate_wire::{
-    kvrpcpb::{self, Context, RawCasRequest, RawDeleteRequest, RawGetKeyTtlRequest, RawPutRequest},
-    raw::IncrementRequest,
-    tikvpb::{
-        batch_commands_request::request::Cmd as RequestCmd,
-        batch_commands_response::response::Cmd as ResponseCmd,
-    },
-    version::Feature,
+use quorate_proto::limits::MAX_VALUE_BYTES;
+use quorate_proto::tikv_checksum::crc64;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::kvrpcpb::{
+    self, Context, RawCasRequest, RawDeleteRequest, RawGetKeyTtlRequest, RawPutRequest,
 };
+use quorate_proto::wire::raw::IncrementRequest;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use crate::{
     base::{

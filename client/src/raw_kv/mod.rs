@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::Stream;
-use quorate_wire::checksum::Checksum;
+use quorate_proto::checksum::Checksum;
 
 use crate::{
     base::{

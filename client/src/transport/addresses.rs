@@ -13,7 +13,7 @@ use std::{
 use moka::sync::Cache;
 use parking_lot::Mutex;
 use quorate_proto::StoreId;
-use quorate_wire::metapb::{self, NodeState, StoreState};
+use quorate_proto::wire::metapb::{self, NodeState, StoreState};
 use tokio::runtime::Handle;
 
 use crate::{

@@ -4,14 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_proto::{Peer, limits::PAIR_OVERHEAD};
-use quorate_wire::{
-    errorpb, kvrpcpb,
-    tikvpb::{
-        batch_commands_request::request::Cmd as RequestCmd,
-        batch_commands_response::response::Cmd as ResponseCmd,
-    },
-};
+use quorate_proto::Peer;
+use quorate_proto::limits::PAIR_OVERHEAD;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::{errorpb, kvrpcpb};
 
 use super::region_error::RegionError;
 use crate::router::Route;

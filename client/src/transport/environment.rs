@@ -4,13 +4,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use quorate_proto::wire::change_feed::read_response::Result as ReadResult;
+use quorate_proto::wire::change_feed::{ReadRequest, WaitRequest};
+use quorate_proto::wire::placement::{LocateRequest, LocateResponse};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::{StoreId, Tso};
-use quorate_wire::change_feed::{ReadRequest, WaitRequest, read_response::Result as ReadResult};
-use quorate_wire::placement::{LocateRequest, LocateResponse};
-use quorate_wire::tikvpb::{
-    batch_commands_request::request::Cmd as RequestCmd,
-    batch_commands_response::response::Cmd as ResponseCmd,
-};
 
 use super::lane::Outcome;
 use crate::{base::error::Result, placement::RegionInfo};

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use quorate_proto::{StoreId, limits::MAX_FEED_RESPONSE_BYTES};
-use quorate_wire::change_feed::{
-    ReadRequest, Retry, WaitRequest, feed_source_client::FeedSourceClient,
-    read_response::Result as ReadResult,
-};
-use quorate_wire::metadata::{self, MAX_STREAMS};
+use quorate_proto::StoreId;
+use quorate_proto::limits::MAX_FEED_RESPONSE_BYTES;
+use quorate_proto::metadata::{self, MAX_STREAMS};
+use quorate_proto::wire::change_feed::feed_source_client::FeedSourceClient;
+use quorate_proto::wire::change_feed::read_response::Result as ReadResult;
+use quorate_proto::wire::change_feed::{ReadRequest, Retry, WaitRequest};
 // These need no runtime, so deterministic code may use them.
 pub(crate) use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 use tonic::{Code, Status};

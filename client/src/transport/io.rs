@@ -15,10 +15,10 @@ use futures::{
     FutureExt,
     future::{BoxFuture, Either, select},
 };
+use quorate_proto::alignment::Alignment;
+use quorate_proto::wire::placement::{LocateRequest, LocateResponse};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_proto::{StoreId, Tso};
-use quorate_wire::alignment::Alignment;
-use quorate_wire::placement::{LocateRequest, LocateResponse};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 // These are fair and need no runtime, so deterministic code may use them.
 pub(crate) use tokio::sync::{Mutex as AsyncMutex, Semaphore, watch::Sender as WatchSender};
 use tracing::Span;

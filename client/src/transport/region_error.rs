@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_proto::{Peer, Region};
-use quorate_wire::errorpb;
-use quorate_wire::reason;
+use quorate_proto::wire::errorpb;
+use quorate_proto::{Peer, Region, reason};
 
 /// A parsed region error.
 #[derive(Clone, Debug, PartialEq, Eq)]

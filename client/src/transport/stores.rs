@@ -15,11 +15,11 @@ use std::{
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use parking_lot::Mutex;
-use quorate_proto::{StoreId, backoff::Backoff};
-use quorate_wire::{
-    identity::Recipient,
-    placement::{LocateRequest, LocateResponse, locator_client::LocatorClient},
-};
+use quorate_proto::StoreId;
+use quorate_proto::backoff::Backoff;
+use quorate_proto::identity::Recipient;
+use quorate_proto::wire::placement::locator_client::LocatorClient;
+use quorate_proto::wire::placement::{LocateRequest, LocateResponse};
 use tokio::{runtime::Handle, sync::OnceCell};
 use tonic::Code;
 use tracing::debug;

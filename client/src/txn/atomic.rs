@@ -8,10 +8,8 @@
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
 use quorate_proto::Tso;
-use quorate_wire::kvrpcpb::{
-    self, AtomicMismatch, KeyError, PrewriteRequest,
-    atomic_write::{Condition, Update},
-};
+use quorate_proto::wire::kvrpcpb::atomic_write::{Condition, Update};
+use quorate_proto::wire::kvrpcpb::{self, AtomicMismatch, KeyError, PrewriteRequest};
 
 use super::{
     DEADLINE_MARGIN,

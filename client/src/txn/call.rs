@@ -2,13 +2,9 @@
 
 use bytes::Bytes;
 use quorate_proto::Region;
-use quorate_wire::{
-    kvrpcpb::{self, Context, TxnContext},
-    tikvpb::{
-        batch_commands_request::request::Cmd as RequestCmd,
-        batch_commands_response::response::Cmd as ResponseCmd,
-    },
-};
+use quorate_proto::wire::kvrpcpb::{self, Context, TxnContext};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use crate::{
     base::error::{Error, Result},

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_proto::Tso;
-use quorate_wire::kvrpcpb::{BatchRollbackRequest, CommitRequest, LockInfo};
+use quorate_proto::wire::kvrpcpb::{BatchRollbackRequest, CommitRequest, LockInfo};
 use tracing::debug;
 
 use super::{Transaction, call::TxnCall, lock::TxnOutcome};

@@ -24,10 +24,11 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_proto::Tso;
-use quorate_wire::alignment::Alignment;
-use quorate_wire::kvrpcpb::{
+use quorate_proto::alignment::Alignment;
+use quorate_proto::wire::kvrpcpb::prewrite_request::PessimisticAction;
+use quorate_proto::wire::kvrpcpb::{
     Assertion, AssertionLevel, CommitResponse, KeyError, LockInfo, Mutation, Op, PrewriteRequest,
-    PrewriteResponse, ValidatedRead, prewrite_request::PessimisticAction,
+    PrewriteResponse, ValidatedRead,
 };
 
 use super::{

@@ -14,7 +14,7 @@ use futures::{
     future::{BoxFuture, Either, select},
 };
 use quorate_proto::Tso;
-use quorate_wire::kvrpcpb::{CommitRequest, Mutation, PrewriteRequest, TxnHeartBeatRequest};
+use quorate_proto::wire::kvrpcpb::{CommitRequest, Mutation, PrewriteRequest, TxnHeartBeatRequest};
 use tracing::{debug, debug_span};
 
 use super::{

@@ -1,7 +1,7 @@
 //! Tests of the commit state machine with scripted responses, including lost and late ones.
 
 use bytes::Bytes;
-use quorate_wire::kvrpcpb::{CommitTsExpired, Op, TxnLockNotFound, WriteConflict};
+use quorate_proto::wire::kvrpcpb::{CommitTsExpired, Op, TxnLockNotFound, WriteConflict};
 
 use super::*;
 use crate::base::limits::ASYNC_KEYS;

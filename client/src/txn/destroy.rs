@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_proto::KeyRange;
-use quorate_wire::kvrpcpb::DeleteRangeRequest;
+use quorate_proto::wire::kvrpcpb::DeleteRangeRequest;
 
 use super::{TxnResult, call::RegionResponse};
 use crate::{

@@ -5,8 +5,8 @@
 //! write can add a range, so their number is bounded like the writes.
 
 use bytes::Bytes;
-use quorate_proto::KeyRange;
-use quorate_range_set::{RangeSet, has_keys};
+use quorate_proto::range_set::has_keys;
+use quorate_proto::{KeyRange, RangeSet};
 
 use crate::base::range::only;
 

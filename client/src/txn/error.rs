@@ -4,8 +4,8 @@ use std::{error::Error as StdError, sync::Arc};
 
 use bytes::Bytes;
 use quorate_proto::key::display;
-use quorate_wire::kvrpcpb;
-use quorate_wire::reason::{self, Cause};
+use quorate_proto::reason::{self, Cause};
+use quorate_proto::wire::kvrpcpb;
 use thiserror::Error as ThisError;
 
 use crate::{base::error::Error, placement::Timestamp};

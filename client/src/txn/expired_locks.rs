@@ -1,6 +1,6 @@
 //! Resolves expired locks on behalf of another client.
 
-use quorate_wire::kvrpcpb::LockInfo;
+use quorate_proto::wire::kvrpcpb::LockInfo;
 
 use super::TxnResult;
 use crate::dispatch::client::Client;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::Tso;
-use quorate_wire::kvrpcpb::{
+use quorate_proto::wire::kvrpcpb::{
     CheckTxnStatusRequest, GetRequest, IsolationLevel, LockInfo, Op, ScanLockRequest, ScanRequest,
     TxnContext,
 };

@@ -4,7 +4,7 @@
 //! transaction is committed once all its locks exist, so its secondaries must be checked too.
 
 use quorate_proto::Tso;
-use quorate_wire::kvrpcpb::{
+use quorate_proto::wire::kvrpcpb::{
     Action, CheckSecondaryLocksResponse, CheckTxnStatusResponse, LockInfo, Op,
 };
 

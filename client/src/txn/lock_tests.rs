@@ -1,6 +1,6 @@
 //! Tests of the lock resolution rules.
 
-use quorate_wire::kvrpcpb::{KeyError, PrimaryMismatch, TxnNotFound};
+use quorate_proto::wire::kvrpcpb::{KeyError, PrimaryMismatch, TxnNotFound};
 
 use super::*;
 

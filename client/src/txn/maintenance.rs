@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures::{StreamExt, future::BoxFuture, stream};
 use quorate_proto::Tso;
 use quorate_proto::text::plural;
-use quorate_wire::kvrpcpb::{CheckTxnStatusRequest, LockInfo};
+use quorate_proto::wire::kvrpcpb::{CheckTxnStatusRequest, LockInfo};
 
 use super::{
     TxnLock, TxnResult,

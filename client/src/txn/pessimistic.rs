@@ -18,7 +18,7 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_proto::Tso;
-use quorate_wire::kvrpcpb::{
+use quorate_proto::wire::kvrpcpb::{
     KeyError, LockInfo, Mutation, Op, PessimisticLockRequest, PessimisticLockResponse, TxnContext,
 };
 

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, time::Instant};
 use bytes::Bytes;
 use futures::future::join_all;
 use quorate_proto::Tso;
-use quorate_wire::kvrpcpb::{Mutation, Op, PrewriteRequest};
+use quorate_proto::wire::kvrpcpb::{Mutation, Op, PrewriteRequest};
 
 use super::{
     AtomicOutcome, AtomicWrite, TxnResult,

@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use futures::{FutureExt, Stream, TryStreamExt, future::BoxFuture};
 use quorate_proto::KeyRange;
-use quorate_range_set::has_keys;
+use quorate_proto::range_set::has_keys;
 
 use super::{Snapshot, Transaction, TxnResult, read_set::ReadSet, writes::WriteBuffer};
 use crate::{

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use quorate_proto::{Region, Tso, limits};
-use quorate_wire::kvrpcpb::{
+use quorate_proto::wire::kvrpcpb::{
     BatchGetRequest, GetRequest, KeyError, LockInfo, ScanPage, ScanRequest, ScanResponse,
 };
+use quorate_proto::{Region, Tso, limits};
 
 use super::{
     call::{RegionResponse, TxnCall},

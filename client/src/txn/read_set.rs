@@ -11,7 +11,7 @@ use std::{
 use blake3::{Hash, hash};
 use bytes::Bytes;
 use quorate_proto::KeyRange;
-use quorate_wire::kvrpcpb::{Mutation, Op};
+use quorate_proto::wire::kvrpcpb::{Mutation, Op};
 
 use super::versioned::Versioned;
 use crate::{base::error::Error, placement::Timestamp};

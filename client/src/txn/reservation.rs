@@ -11,9 +11,8 @@ use futures::{
     channel::oneshot,
     future::{BoxFuture, Either, Shared, join_all, select},
 };
-use quorate_proto::{KeyRange, Tso};
-use quorate_range_set::RangeSet;
-use quorate_wire::kvrpcpb::{self, LockInfo, ScanLockRequest};
+use quorate_proto::wire::kvrpcpb::{self, LockInfo, ScanLockRequest};
+use quorate_proto::{KeyRange, RangeSet, Tso};
 use tracing::debug;
 
 use super::{

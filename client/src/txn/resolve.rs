@@ -5,15 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use quorate_proto::{Tso, key};
-use quorate_wire::{
-    kvrpcpb::{
-        BatchRollbackRequest, CheckSecondaryLocksRequest, CheckTxnStatusRequest,
-        CheckTxnStatusResponse, Context, LockInfo, PessimisticRollbackRequest, ResolveLockRequest,
-        TxnContext,
-    },
-    tikvpb::batch_commands_request::request::Cmd as RequestCmd,
+use quorate_proto::wire::kvrpcpb::{
+    BatchRollbackRequest, CheckSecondaryLocksRequest, CheckTxnStatusRequest,
+    CheckTxnStatusResponse, Context, LockInfo, PessimisticRollbackRequest, ResolveLockRequest,
+    TxnContext,
 };
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::{Tso, key};
 use tracing::debug;
 
 use super::{

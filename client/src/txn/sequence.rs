@@ -3,10 +3,9 @@
 
 use bytes::Bytes;
 use quorate_proto::Tso;
-use quorate_wire::{
-    alignment::{MAX_SEQUENCE_BYTES, MAX_SEQUENCE_VALUES},
-    kvrpcpb::{SequenceValue, ValueSequence, atomic_write::Update},
-};
+use quorate_proto::alignment::{MAX_SEQUENCE_BYTES, MAX_SEQUENCE_VALUES};
+use quorate_proto::wire::kvrpcpb::atomic_write::Update;
+use quorate_proto::wire::kvrpcpb::{SequenceValue, ValueSequence};
 
 use super::{AtomicOutcome, AtomicWrite, TxnResult, Versioned};
 use crate::{

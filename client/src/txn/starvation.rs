@@ -7,8 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::{KeyRange, Tso};
-use quorate_range_set::RangeSet;
+use quorate_proto::{KeyRange, RangeSet, Tso};
 
 use super::{PendingTxn, TxnError, reservation::ReservationPlan};
 use crate::{

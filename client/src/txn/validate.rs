@@ -9,11 +9,9 @@
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, future::BoxFuture, stream};
-use quorate_proto::{
-    KeyRange, Tso,
-    limits::{MAX_ANSWER_BYTES, MAX_VALIDATED_READS},
-};
-use quorate_wire::kvrpcpb::{self, ScanPage, ScanRequest, ScanResponse, ValidatedRead};
+use quorate_proto::limits::{MAX_ANSWER_BYTES, MAX_VALIDATED_READS};
+use quorate_proto::wire::kvrpcpb::{self, ScanPage, ScanRequest, ScanResponse, ValidatedRead};
+use quorate_proto::{KeyRange, Tso};
 
 use super::{
     error::{TxnError, TxnResult},

@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, future, future::BoxFuture, stream};
-use quorate_proto::{KeyRange, limits::MAX_SCAN_LIMIT};
-use quorate_range_set::has_keys;
-use quorate_wire::kvrpcpb::ScanPage;
+use quorate_proto::KeyRange;
+use quorate_proto::limits::MAX_SCAN_LIMIT;
+use quorate_proto::range_set::has_keys;
+use quorate_proto::wire::kvrpcpb::ScanPage;
 
 use super::{
     Snapshot, Transaction, TxnResult,

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
 use quorate_proto::KeyRange;
-use quorate_wire::kvrpcpb::{Assertion, Mutation, Op};
+use quorate_proto::wire::kvrpcpb::{Assertion, Mutation, Op};
 
 use super::emptied::EmptiedRanges;
 use crate::base::range::only;

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use quorate_proto::KeyRange;
-use quorate_proto::wire::raw as public;
-use quorate_wire::raw::{Change, Cursor, WatchResponse, change::Kind};
+use quorate_proto::wire::raw::change::Kind;
+use quorate_proto::wire::raw::{self as public, Change, Cursor, WatchResponse};
 
 use super::WatchEvent;
 

@@ -21,15 +21,11 @@ use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD as BASE64};
 use bytes::Bytes;
 use futures::Stream;
 use prost::Message;
-use quorate_proto::{KeyRange, Tso, checksum::crc64};
-use quorate_wire::{
-    legacy,
-    raw::{Bookmark, Cursor, WatchRequest, WatchResponse},
-    tikvpb::{
-        batch_commands_request::request::Cmd as RequestCmd,
-        batch_commands_response::response::Cmd as ResponseCmd,
-    },
-};
+use quorate_proto::tikv_checksum::crc64;
+use quorate_proto::wire::raw::{Bookmark, Cursor, WatchRequest, WatchResponse};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::{KeyRange, Tso, legacy};
 use tokio::task::JoinSet;
 
 pub use self::cursors::Cursors;

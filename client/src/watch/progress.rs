@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_proto::Tso;
-use quorate_wire::raw::Cursor;
+use quorate_proto::wire::raw::Cursor;
 
 /// Maps the start key of each part to its end key and its time.
 #[derive(Debug)]

@@ -10,8 +10,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_proto::{KeyRange, Tso, checksum::crc64};
-use quorate_wire::raw::{Bookmark, Cursor};
+use quorate_proto::tikv_checksum::crc64;
+use quorate_proto::wire::raw::{Bookmark, Cursor};
+use quorate_proto::{KeyRange, Tso};
 
 use super::{Cursors, Revision, Watcher};
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_proto::Tso;
-use quorate_wire::raw::{Bookmark, Change, Cursor, WatchResponse};
+use quorate_proto::wire::raw::{Bookmark, Change, Cursor, WatchResponse};
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 
 use super::{Cursors, Revision, RevisionLog};

@@ -8,8 +8,9 @@
 use std::{collections::BTreeSet, fmt, sync::Arc};
 
 use bytes::Bytes;
-use quorate_proto::{Tso, limits::PAIR_OVERHEAD};
-use quorate_wire::raw::{Bookmark, Change, ChangeTime, Cursor, WatchResponse, WatchTimes};
+use quorate_proto::Tso;
+use quorate_proto::limits::PAIR_OVERHEAD;
+use quorate_proto::wire::raw::{Bookmark, Change, ChangeTime, Cursor, WatchResponse, WatchTimes};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     task::JoinSet,

@@ -11,15 +11,11 @@ use quorate_client::{
     ClientOptions, Error, RegionInfo, Result,
     simulation::{self, Environment, SendError, TxnLimits},
 };
+use quorate_proto::wire::metapb;
+use quorate_proto::wire::placement::{LocateRequest, LocateResponse};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::{StoreId, Tso};
-use quorate_wire::{
-    metapb,
-    placement::{LocateRequest, LocateResponse},
-    tikvpb::{
-        batch_commands_request::request::Cmd as RequestCmd,
-        batch_commands_response::response::Cmd as ResponseCmd,
-    },
-};
 use tokio::time::{sleep, sleep_until};
 
 const LEADER: u64 = 90;

@@ -3,21 +3,11 @@
 use std::pin::Pin;
 
 use futures::{Stream, StreamExt};
-use quorate_proto::{
-    Region, StoreId,
-    wire::{
-        metapb,
-        pdpb::{
-            self,
-            pd_server::{Pd, PdServer},
-        },
-        placement::{
-            self as wire,
-            placement_server::{Placement, PlacementServer},
-        },
-    },
-};
-use quorate_wire::metadata::KNOWN_MEMBERS;
+use quorate_proto::metadata::KNOWN_MEMBERS;
+use quorate_proto::wire::pdpb::pd_server::{Pd, PdServer};
+use quorate_proto::wire::placement::placement_server::{Placement, PlacementServer};
+use quorate_proto::wire::{metapb, pdpb, placement as wire};
+use quorate_proto::{Region, StoreId};
 use tokio::net::TcpListener;
 use tonic::{Request, Response, Status, Streaming, transport};
 

@@ -15,16 +15,14 @@ use quorate_client::{
     Client, ClientOptions, RegionInfo, Result,
     simulation::{self, Environment, SendError, TxnLimits},
 };
-use quorate_proto::{Region, StoreId, Tso, memcomparable, wire::tikvpb as public};
-use quorate_wire::{
-    change_feed::{Page, Position, ReadRequest, read_response::Result as ReadResult},
-    metapb,
-    tikvpb::{
-        batch_commands_request::{Request, request::Cmd as RequestCmd},
-        batch_commands_response::{Response, response::Cmd as ResponseCmd},
-    },
-    transcode,
-};
+use quorate_proto::wire::change_feed::read_response::Result as ReadResult;
+use quorate_proto::wire::change_feed::{Page, Position, ReadRequest};
+use quorate_proto::wire::tikvpb::batch_commands_request::Request;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::Response;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::{metapb, tikvpb as public};
+use quorate_proto::{Region, StoreId, Tso, memcomparable, transcode};
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::time::sleep;
 

@@ -16,20 +16,13 @@ use quorate_client::{
     Client, ClientOptions, RegionInfo, Result,
     simulation::{self, Environment, SendError, TxnLimits},
 };
-use quorate_proto::{
-    StoreId, Tso,
-    wire::tikvpb::{
-        batch_commands_request::{Request as PublicRequest, request::Cmd as PublicCmd},
-        batch_commands_response::Response as PublicResponse,
-    },
+use quorate_proto::wire::tikvpb::batch_commands_request::request::{
+    Cmd as PublicCmd, Cmd as RequestCmd,
 };
-use quorate_wire::{
-    tikvpb::{
-        batch_commands_request::{Request, request::Cmd as RequestCmd},
-        batch_commands_response::{Response, response::Cmd as ResponseCmd},
-    },
-    transcode,
-};
+use quorate_proto::wire::tikvpb::batch_commands_request::{Request, Request as PublicRequest};
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::{Response, Response as PublicResponse};
+use quorate_proto::{StoreId, Tso, transcode};
 
 use crate::{
     cluster::{MockCluster, Shared},

@@ -9,10 +9,10 @@
 
 use std::fmt;
 
+use quorate_proto::identity::DEFAULT_NODE_PORT;
+use quorate_proto::phrase::Subject;
+use quorate_proto::version::Feature;
 use quorate_proto::{NodeId, StoreId};
-use quorate_wire::identity::DEFAULT_NODE_PORT;
-use quorate_wire::phrase::Subject;
-use quorate_wire::version::Feature;
 
 /// What to do in some condition.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -19,8 +19,8 @@ use quorate_consensus::options::RaftOptions;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::GroupView;
 use quorate_engine::{Engine, EngineError, MemoryEngine, RocksEngine, RocksOptions};
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
-use quorate_wire::peer::Envelope;
 
 /// The allocator used in production.
 #[global_allocator]

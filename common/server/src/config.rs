@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use quorate_wire::placement::config_server::{Config, ConfigServer};
-use quorate_wire::placement::incident::Level;
-use quorate_wire::placement::{
+use quorate_proto::wire::placement::config_server::{Config, ConfigServer};
+use quorate_proto::wire::placement::incident::Level;
+use quorate_proto::wire::placement::{
     ChangeConfigRequest, ConfigEntry, ConfigResponse, GetConfigRequest, ProcessId,
 };
 use tonic::{Request, Response, Status};

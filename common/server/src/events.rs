@@ -1,7 +1,7 @@
 //! The interface through which a process reports cluster events, such as a changed setting or a
 //! reloaded certificate.
 
-use quorate_wire::placement::incident::Level;
+use quorate_proto::wire::placement::incident::Level;
 
 /// Receives the cluster events of this process.
 pub trait EventSink: Send + Sync {

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_proto::access::Requirement;
-use quorate_wire::identity::{MISDIRECTED, Recipient};
+use quorate_proto::identity::{MISDIRECTED, Recipient};
 use tonic::Status;
 use tonic::codegen::http::Request;
 use tonic::metadata::MetadataValue;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_proto::KeyRange;
 use quorate_proto::access::AccessRole::{self, Read, Write};
 use quorate_proto::access::{AccessDenial, Permissions};
-use quorate_wire::keys::ETCD_GRANT_PREFIX as GRANT_PREFIX;
+use quorate_proto::keys::ETCD_GRANT_PREFIX as GRANT_PREFIX;
 
 use super::layout::span;
 use crate::pb::{self, request_op::Request, watch_request::RequestUnion};

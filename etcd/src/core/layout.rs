@@ -24,7 +24,7 @@ use std::sync::LazyLock;
 use bytes::{Buf, Bytes};
 use quorate_client::Timestamp;
 use quorate_proto::KeyRange;
-use quorate_wire::keys::{ETCD_PREFIX, KeyKind};
+use quorate_proto::keys::{ETCD_PREFIX, KeyKind};
 
 /// The prefix of all stored keys.
 pub const PREFIX: &[u8] = ETCD_PREFIX;

@@ -11,7 +11,7 @@ use argon2::{Argon2, PasswordHash, PasswordHasher as _, PasswordVerifier as _};
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use parking_lot::Mutex;
-use quorate_wire::access::{Password, PasswordList};
+use quorate_proto::wire::access::{Password, PasswordList};
 
 /// Maximum length of a password.
 pub const MAX_PASSWORD_BYTES: usize = 1_024;

@@ -4,7 +4,7 @@
 //! multiples. So every commit has its own revision, and every revision is a snapshot.
 
 use quorate_client::Timestamp;
-use quorate_wire::alignment::Alignment;
+use quorate_proto::alignment::Alignment;
 
 /// How many timestamps lie between two revisions (`docs/design/etcd.md#revisions`).
 ///

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_budgets::ClientId;
+use quorate_proto::wire::access::PasswordList;
 use quorate_server::listen::Caller;
-use quorate_wire::access::PasswordList;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 

@@ -6,9 +6,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_proto::keys::KeyKind;
+use quorate_proto::wire::placement::ListRegionsRequest;
 use quorate_server::metrics::{Counter, Gauge, LatencyHistogram};
-use quorate_wire::keys::KeyKind;
-use quorate_wire::placement::ListRegionsRequest;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 

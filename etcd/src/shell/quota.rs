@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_proto::quota::{self, Measure};
+use quorate_proto::reason;
+use quorate_proto::wire::placement::{Quota, QuotaUsage};
 use quorate_server::metrics::Exposition;
-use quorate_wire::placement::{Quota, QuotaUsage};
-use quorate_wire::quota::{self, Measure};
-use quorate_wire::reason;
 use tokio::time::{sleep, timeout};
 
 use crate::core::context::Context;

@@ -7,15 +7,15 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_proto::StoreId;
 use quorate_proto::access::{AccessRole, Permissions, Principal};
-use quorate_server::listen::Caller;
-use quorate_wire::access::access_client::AccessClient;
-use quorate_wire::access::access_server::Access;
-use quorate_wire::access::{
+use quorate_proto::change_id::{CHANGE_ID, CHANGE_REFUSED, ChangeId};
+use quorate_proto::identity::Recipient;
+use quorate_proto::wire::access::access_client::AccessClient;
+use quorate_proto::wire::access::access_server::Access;
+use quorate_proto::wire::access::{
     RoleBindings, RoleChange, RolesRequest, RolesResponse, TransportRequest, TransportStatus,
 };
-use quorate_wire::change_id::{CHANGE_ID, CHANGE_REFUSED, ChangeId};
-use quorate_wire::identity::Recipient;
-use quorate_wire::placement::StoreOrders;
+use quorate_proto::wire::placement::StoreOrders;
+use quorate_server::listen::Caller;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 

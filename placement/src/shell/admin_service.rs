@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement::{self as wire, admin_server};
 use quorate_server::listen::Caller;
-use quorate_wire::placement::{self as wire, admin_server};
-use quorate_wire::version::Feature;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use quorate_proto::access::AccessRole;
 use quorate_proto::limits::MAX_FRAME_BYTES;
-use quorate_server::listen::Caller;
-use quorate_wire::placement::backups_server::{Backups, BackupsServer};
-use quorate_wire::placement::{
+use quorate_proto::wire::placement::backups_server::{Backups, BackupsServer};
+use quorate_proto::wire::placement::{
     CheckRestoreRequest, CheckRestoreResponse, ConfigurationRequest, ConfigurationResponse,
     CountMisplacedRequest, CountMisplacedResponse, RestoreSettingsRequest, RestoreSettingsResponse,
 };
+use quorate_server::listen::Caller;
 use tonic::{Request, Response, Status};
 
 use super::GrpcResult;

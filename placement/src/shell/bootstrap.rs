@@ -10,10 +10,10 @@ use quorate_consensus::shell::clock;
 use quorate_engine::Engine;
 use quorate_proto::NodeId;
 use quorate_proto::tls::Dialer;
+use quorate_proto::wire::placement::founding_client::FoundingClient;
+use quorate_proto::wire::placement::founding_server::Founding;
+use quorate_proto::wire::placement::{FoundingRequest, FoundingResponse};
 use quorate_server::security::Security;
-use quorate_wire::placement::founding_client::FoundingClient;
-use quorate_wire::placement::founding_server::Founding;
-use quorate_wire::placement::{FoundingRequest, FoundingResponse};
 use tonic::{Code, Request, Response, Status};
 
 use super::context::ServiceContext;

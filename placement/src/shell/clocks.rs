@@ -7,12 +7,14 @@ use parking_lot::Mutex;
 use quorate_consensus::shell::clock;
 use quorate_consensus::time::Instant;
 use quorate_proto::NodeId;
+use quorate_proto::identity::Recipient;
 use quorate_proto::tls::endpoint;
+use quorate_proto::wire::placement::clock_client::ClockClient;
+use quorate_proto::wire::placement::clock_server::{Clock, ClockServer};
+use quorate_proto::wire::placement::{
+    ClockRequest, ClockResponse, WallClockRequest, WallClockResponse,
+};
 use quorate_server::listen::Caller;
-use quorate_wire::identity::Recipient;
-use quorate_wire::placement::clock_client::ClockClient;
-use quorate_wire::placement::clock_server::{Clock, ClockServer};
-use quorate_wire::placement::{ClockRequest, ClockResponse, WallClockRequest, WallClockResponse};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};

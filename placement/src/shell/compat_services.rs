@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use quorate_proto::wire::etcdserverpb::cluster_server::Cluster;
+use quorate_proto::wire::etcdserverpb::kv_server::Kv;
+use quorate_proto::wire::meta_storagepb::meta_storage_server::MetaStorage;
+use quorate_proto::wire::{etcdserverpb, meta_storagepb};
 use quorate_server::listen::Caller;
-use quorate_wire::etcdserverpb::{self, cluster_server::Cluster, kv_server::Kv};
-use quorate_wire::meta_storagepb::{self, meta_storage_server::MetaStorage};
 use tonic::{Request, Response, Status};
 
 use super::context::ServiceContext;

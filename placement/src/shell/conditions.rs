@@ -8,10 +8,10 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use quorate_consensus::shell::Monitor;
 use quorate_engine::EngineError;
-use quorate_wire::placement::conditions_client::ConditionsClient;
-use quorate_wire::placement::conditions_server::Conditions;
-use quorate_wire::placement::disk_latency_server::DiskLatency;
-use quorate_wire::placement::{
+use quorate_proto::wire::placement::conditions_client::ConditionsClient;
+use quorate_proto::wire::placement::conditions_server::Conditions;
+use quorate_proto::wire::placement::disk_latency_server::DiskLatency;
+use quorate_proto::wire::placement::{
     CheckFinding, CheckFindingResponse, ConditionReport, ConditionReportResponse,
     DiskLatencyReport, DiskLatencyResponse,
 };

@@ -62,7 +62,7 @@ pub(crate) struct ServiceContext {
     pub(crate) links: Mutex<MemberLinks>,
     /// Client connections that were given region boundaries rounded to memcomparable keys.
     pub(crate) connections: NumberedConnections,
-    /// The members' addresses in `state`, as [`KNOWN_MEMBERS`](quorate_wire::metadata::KNOWN_MEMBERS)
+    /// The members' addresses in `state`, as [`KNOWN_MEMBERS`](quorate_proto::metadata::KNOWN_MEMBERS)
     /// lists them.
     pub(crate) member_list: watch::Sender<String>,
     /// Set when shutdown begins.

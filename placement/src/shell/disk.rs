@@ -19,8 +19,8 @@ use prost::Message;
 use quorate_engine::{Cf, Direction, Engine, EngineError, WriteBatch};
 use quorate_proto::NodeId;
 use quorate_proto::limits::KNOWN_VERSION;
-use quorate_wire::placement_state as wire;
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::placement_state as wire;
 
 use crate::core::driver::applied::AppliedStatus;
 use crate::core::driver::bootstrap::DataDirIds;

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::future::{BoxFuture, Either, FutureExt as _};
+use quorate_proto::wire::placement::placement_client::PlacementClient;
+use quorate_proto::wire::placement::{StatusRequest, StatusResponse};
 use quorate_server::forward::Forwarding;
 use quorate_server::listen::Caller;
 use quorate_server::security::{Authorized, authorize_page};
-use quorate_wire::placement::placement_client::PlacementClient;
-use quorate_wire::placement::{StatusRequest, StatusResponse};
 use serde_json::json;
 use tonic::body::Body;
 use tonic::codegen::Service;

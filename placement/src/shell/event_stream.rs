@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use quorate_proto::access::Requirement;
+use quorate_proto::wire::placement as wire;
 use quorate_server::listen::Caller;
-use quorate_wire::placement as wire;
 use tokio::sync::mpsc;
 use tonic::Status;
 

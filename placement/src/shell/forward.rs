@@ -9,12 +9,12 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use quorate_proto::access::{Requirement, rpc_requirement};
 use quorate_proto::forwarding::{FORWARD_TO, FORWARDED};
+use quorate_proto::version::Feature;
 use quorate_server::forward::{
     ForwardingPolicy, Upstream, Upstreams, require_version, take_target,
 };
 use quorate_server::listen::Caller;
 use quorate_server::security::require;
-use quorate_wire::version::Feature;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::Request;

@@ -13,12 +13,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_consensus::shell::clock;
 use quorate_engine::{Engine, remove_durably, write_durably};
+use quorate_proto::identity::Recipient;
+use quorate_proto::wire::placement::clock_client::ClockClient;
+use quorate_proto::wire::placement::node_init_client::NodeInitClient;
+use quorate_proto::wire::placement::{InitRequest, ReachRequest, WallClockRequest};
 use quorate_server::listen::Caller;
-use quorate_wire::identity::Recipient;
-use quorate_wire::placement::node_init_client::NodeInitClient;
-use quorate_wire::placement::{
-    InitRequest, ReachRequest, WallClockRequest, clock_client::ClockClient,
-};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use quorate_proto::access::{AccessRole, Principal, authorize_hold};
-use quorate_server::forward::Upstream;
-use quorate_server::listen::Caller;
-use quorate_wire::pdpb::{self, pd_client::PdClient};
-use quorate_wire::placement::gc_holds_server::GcHolds;
-use quorate_wire::placement::{
+use quorate_proto::wire::pdpb;
+use quorate_proto::wire::pdpb::pd_client::PdClient;
+use quorate_proto::wire::placement::gc_holds_server::GcHolds;
+use quorate_proto::wire::placement::{
     ListGcHoldsRequest, ListGcHoldsResponse, RemoveGcHoldRequest, RemoveGcHoldResponse,
 };
+use quorate_server::forward::Upstream;
+use quorate_server::listen::Caller;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 

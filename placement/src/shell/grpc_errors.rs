@@ -1,7 +1,7 @@
 //! Conversions between placement's errors and gRPC statuses.
 
 use quorate_proto::NodeId;
-use quorate_wire::identity::MISDIRECTED;
+use quorate_proto::identity::MISDIRECTED;
 use tonic::{Code, Status};
 
 use crate::core::driver::{KnownGroup, MemberResponse, PlacementRefusal, RefusalKind};

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use quorate_consensus::shell::ACCEPTED_STALE_KEY;
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
-use quorate_wire::placement::history_client::HistoryClient;
-use quorate_wire::placement::history_server::{History, HistoryServer};
-use quorate_wire::placement::{ForkRequest, ForkResponse, HistoryRequest, HistoryResponse};
+use quorate_proto::wire::placement::history_client::HistoryClient;
+use quorate_proto::wire::placement::history_server::{History, HistoryServer};
+use quorate_proto::wire::placement::{ForkRequest, ForkResponse, HistoryRequest, HistoryResponse};
 use tokio::time::{sleep, timeout};
 use tonic::Request;
 

@@ -1,7 +1,7 @@
 //! Checks that a call which this member is about to serve is meant for it.
 
+use quorate_proto::identity::Recipient;
 use quorate_server::identity::check_recipient;
-use quorate_wire::identity::Recipient;
 use tonic::Status;
 use tonic::codegen::http::Request;
 

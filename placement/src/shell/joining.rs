@@ -5,11 +5,10 @@ use std::error::Error as _;
 use std::time::Duration;
 
 use futures::future::join_all;
+use quorate_proto::identity::Recipient;
 use quorate_proto::tls::Dialer;
-use quorate_wire::identity::Recipient;
-use quorate_wire::placement::{
-    JoinPlacementRequest, JoinPlacementResponse, placement_client::PlacementClient,
-};
+use quorate_proto::wire::placement::placement_client::PlacementClient;
+use quorate_proto::wire::placement::{JoinPlacementRequest, JoinPlacementResponse};
 
 use super::grpc_errors::from_status;
 use crate::core::driver::{LeaderSearch, MemberResponse};

@@ -13,11 +13,11 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use quorate_proto::route::MAX_CONNECTION;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement::routes_server::Routes;
+use quorate_proto::wire::placement::{RawClientReport, RawClientReportResponse};
 use quorate_server::listen::Caller;
-use quorate_wire::placement::routes_server::Routes;
-use quorate_wire::placement::{RawClientReport, RawClientReportResponse};
-use quorate_wire::route::MAX_CONNECTION;
-use quorate_wire::version::Feature;
 use tonic::{Request, Response};
 
 use super::GrpcResult;

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use quorate_server::listen::Caller;
-use quorate_wire::access::RoleBindings;
-use quorate_wire::keyspacepb::{self, keyspace_server::Keyspace};
-use quorate_wire::placement::keyspace_entry::State;
-use quorate_wire::placement::keyspaces_server::Keyspaces;
-use quorate_wire::placement::{
+use quorate_proto::wire::access::RoleBindings;
+use quorate_proto::wire::keyspacepb;
+use quorate_proto::wire::keyspacepb::keyspace_server::Keyspace;
+use quorate_proto::wire::placement::keyspace_entry::State;
+use quorate_proto::wire::placement::keyspaces_server::Keyspaces;
+use quorate_proto::wire::placement::{
     KeyspaceChange, KeyspaceChangeResponse, ListKeyspacesRequest, ListKeyspacesResponse,
 };
+use quorate_server::listen::Caller;
 use tonic::Request;
 
 use super::GrpcResult;

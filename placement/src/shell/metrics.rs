@@ -6,9 +6,9 @@ use parking_lot::Mutex;
 use quorate_consensus::shell::clock;
 use quorate_engine::Engine;
 use quorate_proto::Term;
+use quorate_proto::wire::placement::ZoneTolerance;
+use quorate_proto::wire::placement::zone_risk::Cause;
 use quorate_server::metrics::{Counter, Exposition, Metric};
-use quorate_wire::placement::ZoneTolerance;
-use quorate_wire::placement::zone_risk::Cause;
 
 use super::context::ServiceContext;
 use crate::core::changes::lifecycle::MemberState;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use quorate_proto::access::Principal;
+use quorate_proto::wire::access::passwords_server::Passwords;
+use quorate_proto::wire::access::{PasswordChange, PasswordList, PasswordsRequest};
 use quorate_server::listen::Caller;
-use quorate_wire::access::passwords_server::Passwords;
-use quorate_wire::access::{PasswordChange, PasswordList, PasswordsRequest};
 use tonic::{Request, Response, Status};
 
 use super::GrpcResult;

@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use futures::Stream;
 use quorate_proto::access::Requirement;
+use quorate_proto::metadata::KNOWN_MEMBERS;
+use quorate_proto::wire::pdpb::pd_server::Pd;
+use quorate_proto::wire::{metapb, pdpb};
 use quorate_server::inbound::RequestStream;
 use quorate_server::listen::Caller;
-use quorate_wire::metadata::KNOWN_MEMBERS;
-use quorate_wire::metapb;
-use quorate_wire::pdpb::{self, pd_server::Pd};
 use tokio_stream::StreamExt as _;
 use tonic::{Request, Response, Status, Streaming};
 

@@ -7,10 +7,10 @@ use std::time::{Duration, SystemTime};
 
 use quorate_proto::access::Principal;
 use quorate_proto::store_state;
+use quorate_proto::wire::metapb::StoreState;
+use quorate_proto::wire::placement::{MemberStatus, StatusResponse, StoreStatus};
 use quorate_server::listen::Caller;
 use quorate_server::security::authorize_page;
-use quorate_wire::metapb::StoreState;
-use quorate_wire::placement::{MemberStatus, StatusResponse, StoreStatus};
 use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header};

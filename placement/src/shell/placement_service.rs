@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use quorate_proto::NodeId;
 use quorate_proto::access::{AccessRole, Requirement};
+use quorate_proto::wire::placement::{self as wire, nodes_server, placement_server};
 use quorate_server::listen::Caller;
-use quorate_wire::placement::{self as wire, nodes_server, placement_server};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 

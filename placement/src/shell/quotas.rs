@@ -3,15 +3,14 @@
 use std::sync::Arc;
 
 use quorate_proto::access::{AccessRole, Permissions};
-use quorate_proto::{KeyRange, key, keyspace};
-use quorate_server::listen::Caller;
-use quorate_server::metrics::Exposition;
-use quorate_wire::keys::{ETCD_GRANT_PREFIX, Scope};
-use quorate_wire::placement::quotas_server::Quotas;
-use quorate_wire::placement::{
+use quorate_proto::keys::{ETCD_GRANT_PREFIX, Scope};
+use quorate_proto::wire::placement::quotas_server::Quotas;
+use quorate_proto::wire::placement::{
     ListQuotasRequest, ListQuotasResponse, Quota, QuotaChange, QuotaKeys, QuotaUsage,
 };
-use quorate_wire::quota;
+use quorate_proto::{KeyRange, key, keyspace, quota};
+use quorate_server::listen::Caller;
+use quorate_server::metrics::Exposition;
 use tonic::Request;
 
 use super::GrpcResult;

@@ -1,8 +1,8 @@
 //! Asks the leader whether this member is ready.
 
+use quorate_proto::wire::placement::ReadinessRequest;
+use quorate_proto::wire::placement::resilience_client::ResilienceClient;
 use quorate_server::status::RaftStart;
-use quorate_wire::placement::ReadinessRequest;
-use quorate_wire::placement::resilience_client::ResilienceClient;
 use tonic::Response;
 
 use super::context::ServiceContext;
@@ -26,6 +26,6 @@ pub(super) async fn check(context: &ServiceContext, start: RaftStart) -> Result<
         let channel = channel.map_err(|error| format!("cannot reach {}: {error}", leader.name))?;
         ResilienceClient::new(channel).readiness(request).await
     };
-    let reason = quorate_wire::readiness::reason(response);
+    let reason = quorate_proto::readiness::reason(response);
     reason.map_err(|status| status.message().to_owned())?.map_or(Ok(()), Err)
 }

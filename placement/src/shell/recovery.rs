@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use quorate_engine::{Cf, Engine, RocksEngine, WriteBatch};
 use quorate_proto::limits::MAX_RECOVERY_BYTES;
-use quorate_wire::recovery::placement_recovery_server::{
+use quorate_proto::wire::recovery::placement_recovery_server::{
     PlacementRecovery, PlacementRecoveryServer,
 };
-use quorate_wire::recovery::{
+use quorate_proto::wire::recovery::{
     AnnounceRequest, FenceRequest, PrepareRequest, PrepareResponse, RecoveryDone,
 };
 use tonic::Request;

@@ -5,9 +5,9 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_wire::consistency::ListSavedRequest;
-use quorate_wire::consistency::replicas_client::ReplicasClient;
-use quorate_wire::identity::Recipient;
+use quorate_proto::identity::Recipient;
+use quorate_proto::wire::consistency::ListSavedRequest;
+use quorate_proto::wire::consistency::replicas_client::ReplicasClient;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 

@@ -15,9 +15,9 @@ use std::time::Duration;
 use quorate_consensus::shell::clock;
 use quorate_consensus::view::GroupView;
 use quorate_engine::Engine;
+use quorate_proto::wire::placement::JoinPlacementRequest;
 use quorate_proto::{NodeId, PeerId, Role};
 use quorate_server::listen;
-use quorate_wire::placement::JoinPlacementRequest;
 use tokio::task::JoinSet;
 
 use super::bootstrap::{self, BootstrapService, Sockets};

@@ -11,9 +11,9 @@ use quorate_consensus::view::GroupView;
 use quorate_consensus::worker::{ApplyOutcome, InstallOutcome, StateMachine};
 use quorate_engine::{Engine, EngineError};
 use quorate_proto::tls::Dialer;
+use quorate_proto::wire::peer::Whereabouts;
 use quorate_proto::{NodeId, PeerId, RegionId};
 use quorate_server::security::Security;
-use quorate_wire::peer::Whereabouts;
 use tokio::sync::{oneshot, watch};
 
 use super::context::{DriverEvents, ServiceContext};

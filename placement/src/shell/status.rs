@@ -6,16 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use quorate_proto::identity::Recipient;
+use quorate_proto::metadata::{MAX_WAIT_MS, number};
+use quorate_proto::wire::access::access_client::AccessClient;
+use quorate_proto::wire::access::{TransportRequest, TransportStatus};
+use quorate_proto::wire::health::HealthCheckRequest;
+use quorate_proto::wire::health::health_check_response::ServingStatus;
+use quorate_proto::wire::health::health_client::HealthClient;
+use quorate_proto::wire::placement as wire;
+use quorate_proto::wire::placement::resilience_client::ResilienceClient;
+use quorate_proto::wire::placement::resilience_server::Resilience;
 use quorate_proto::{NodeId, StoreId};
 use quorate_server::build_info;
-use quorate_wire::access::{TransportRequest, TransportStatus, access_client::AccessClient};
-use quorate_wire::health::health_client::HealthClient;
-use quorate_wire::health::{HealthCheckRequest, health_check_response::ServingStatus};
-use quorate_wire::identity::Recipient;
-use quorate_wire::metadata::{MAX_WAIT_MS, number};
-use quorate_wire::placement as wire;
-use quorate_wire::placement::resilience_client::ResilienceClient;
-use quorate_wire::placement::resilience_server::Resilience;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use quorate_proto::StoreId;
-use quorate_wire::placement as wire;
+use quorate_proto::wire::placement as wire;
 use tokio::sync::mpsc;
 use tonic::Status;
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use quorate_proto::wire::pdpb::{ResponseHeader, TsoRequest, TsoResponse};
 use quorate_server::inbound::RequestStream;
 use quorate_server::listen::Caller;
-use quorate_wire::pdpb::{ResponseHeader, TsoRequest, TsoResponse};
 use tonic::Status;
 
 use super::context::{ServiceContext, read_clocks};

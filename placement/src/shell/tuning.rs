@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use quorate_consensus::shell::Monitor;
 use quorate_engine::RocksEngine;
+use quorate_proto::wire::placement::ProcessId;
 use quorate_server::EventSink;
 use quorate_server::config::ConfigTarget;
-use quorate_wire::placement::ProcessId;
 
 use super::context::ServiceContext;
 use crate::config::PlacementConfig;

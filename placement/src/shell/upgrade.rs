@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_wire::placement::ChangeSettingsRequest;
+use quorate_proto::wire::placement::ChangeSettingsRequest;
 use tonic::Status;
 
 use super::bootstrap;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use quorate_consensus::shell::Witness;
 use quorate_proto::StoreId;
-use quorate_wire::placement::witness_server::{self, WitnessServer};
-use quorate_wire::placement::{ObserveRequest, ObserveResponse};
+use quorate_proto::wire::placement::witness_server::{self, WitnessServer};
+use quorate_proto::wire::placement::{ObserveRequest, ObserveResponse};
 use tonic::{Request, Response, Status};
 
 use super::GrpcResult;

@@ -11,8 +11,8 @@ use quorate_placement::core::replicated::command::{
 };
 use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::limits::INITIAL_INDEX;
+use quorate_proto::wire::placement_state as wire;
 use quorate_proto::{LogIndex, NodeId, Role, StoreId, Term};
-use quorate_wire::placement_state as wire;
 
 use crate::support::{initialize, store_join_request};
 

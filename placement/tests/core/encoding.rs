@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use prost::Message;
 use quorate_placement::core::replicated::command::{Command, Plan};
-use quorate_wire::placement_state::goal::{self, Kind};
-use quorate_wire::placement_state::{
+use quorate_proto::wire::placement_state::goal::{self, Kind};
+use quorate_proto::wire::placement_state::{
     self as wire, End, LifecycleAim as Aim, LifecycleState as State,
 };
 

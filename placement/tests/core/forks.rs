@@ -6,10 +6,9 @@ use quorate_placement::core::cluster::tree::RegionStatus;
 use quorate_placement::core::leader::{CLAIM_GRACE, HISTORY_FORKED, Leader};
 use quorate_placement::core::replicated::command::Command;
 use quorate_proto::limits::RAISED_EPOCHS_SINCE;
-use quorate_proto::{Epoch, Peer, PeerId, Region, Role, StoreId, Term};
-use quorate_wire::generation;
-use quorate_wire::placement_state::BeginEra;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement_state::BeginEra;
+use quorate_proto::{Epoch, Peer, PeerId, Region, Role, StoreId, Term, generation};
 
 use crate::support::{TestState, health, region, report, seconds, status_led_by};
 

@@ -8,8 +8,9 @@ use quorate_placement::core::cluster::heat::{
 use quorate_placement::core::cluster::report::ReceivedReport;
 use quorate_placement::core::cluster::tree::{RegionStatus, RegionTree};
 use quorate_placement::core::leader::Leader;
+use quorate_proto::wire::placement as wire;
+use quorate_proto::wire::placement::list_regions_request::Order;
 use quorate_proto::{RegionId, Term};
-use quorate_wire::placement::{self as wire, list_regions_request::Order};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 

@@ -6,8 +6,8 @@ use quorate_placement::core::cluster::report::{BadReport, HostedReplica, Receive
 use quorate_placement::core::cluster::tree::RegionStatus;
 use quorate_placement::core::leader::Leader;
 use quorate_placement::core::replicated::command::Command;
+use quorate_proto::wire::placement as wire;
 use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId, Term};
-use quorate_wire::placement as wire;
 
 use crate::support::{TestState, health, region, report, seconds, status_led_by};
 

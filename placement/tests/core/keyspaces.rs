@@ -4,9 +4,9 @@ use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, Com
 use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::access::RoleGrant;
 use quorate_proto::keyspace::{MAX_ID, MAX_KEYSPACES};
-use quorate_wire::access::{RoleBindings, RoleChange};
-use quorate_wire::placement::KeyspaceChange;
-use quorate_wire::placement::keyspace_entry::State::{self, Enabled, Removed, Removing};
+use quorate_proto::wire::access::{RoleBindings, RoleChange};
+use quorate_proto::wire::placement::KeyspaceChange;
+use quorate_proto::wire::placement::keyspace_entry::State::{self, Enabled, Removed, Removing};
 
 use crate::support::TestState;
 

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_placement::core::health::links::{self, MemberLinks};
-use quorate_proto::{NodeId, StoreId};
-use quorate_wire::placement::{
+use quorate_proto::wire::placement::{
     LinksResponse, MemberStatus, StatusResponse, StoreReport, StoreStatus,
 };
+use quorate_proto::{NodeId, StoreId};
 
 /// Returns the view of member `id` of three.
 fn view(id: u64, unheard_members: &[u64], unheard_stores: &[u64]) -> (u64, LinksResponse) {

@@ -7,8 +7,8 @@ use quorate_placement::core::cluster::load::rate::TIME_CONSTANT;
 use quorate_placement::core::cluster::load::{Loads, Measure, RegionEstimate, RegionLoad};
 use quorate_placement::core::cluster::report::ReceivedReport;
 use quorate_placement::core::cluster::tree::RegionTree;
+use quorate_proto::wire::placement::TrafficCounts;
 use quorate_proto::{Region, RegionId, Role, StoreId};
-use quorate_wire::placement::TrafficCounts;
 
 use crate::support::{region, report, seconds, status_led_by};
 

@@ -4,7 +4,7 @@ use quorate_placement::core::cluster::performance::{
     INTERVAL_MS, MAX_POINTS, Percentiles, PerformanceHistory, PerformancePoint, RETENTION_MS,
 };
 use quorate_proto::StoreId;
-use quorate_wire::placement::{LatencyBucket, PerformanceSample, RequestTotals};
+use quorate_proto::wire::placement::{LatencyBucket, PerformanceSample, RequestTotals};
 
 /// Returns a sample with these numbers of writes of up to 1 ms, 10 ms, 100 ms, and longer.
 fn sample(incarnation: u64, uptime_s: u64, counts: [u64; 4]) -> Option<PerformanceSample> {

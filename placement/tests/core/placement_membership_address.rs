@@ -7,8 +7,8 @@ use quorate_placement::core::leader::PLACEMENT_GROUP;
 use quorate_placement::core::replicated::command::{
     Command, CommandOutcome, MemberJoinRequest, MemberRefusal,
 };
+use quorate_proto::version::Feature;
 use quorate_proto::{NodeId, Role};
-use quorate_wire::version::Feature;
 
 use super::{Group, member_join_request};
 

@@ -3,7 +3,7 @@
 use quorate_placement::core::cluster::tree::{RegionStats, RegionStatus, RegionTree};
 use quorate_placement::core::leader::quotas::Usage;
 use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, CommandOutcome};
-use quorate_wire::placement::{Quota, QuotaKeys, QuotaUpdate};
+use quorate_proto::wire::placement::{Quota, QuotaKeys, QuotaUpdate};
 
 use crate::support::{TestState, region, status_led_by};
 

@@ -1,8 +1,8 @@
 //! Tests of the unsafe recovery planner: single-region scenarios, and random histories.
 
 use quorate_placement::core::driver::recovery::{RecoveryRefusal, check, plan};
+use quorate_proto::wire::recovery::{PrepareResponse, RecoveryPlan, ReplicaSurvey, StoreSurvey};
 use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId};
-use quorate_wire::recovery::{PrepareResponse, RecoveryPlan, ReplicaSurvey, StoreSurvey};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
@@ -184,9 +184,11 @@ fn execute_plan(
         let store = surveys.iter_mut().find(|it| it.store_id == order.store_id).unwrap();
         store.replicas.retain(|replica| !order.retire.contains(replica));
         store.tombstones.extend(&order.bar);
-        store.tombstones.extend(order.retire.iter().map(|it| quorate_wire::recovery::ReplicaId {
-            region_id: it.region_id().0,
-            peer_id: it.peer_id,
+        store.tombstones.extend(order.retire.iter().map(|it| {
+            quorate_proto::wire::recovery::ReplicaId {
+                region_id: it.region_id().0,
+                peer_id: it.peer_id,
+            }
         }));
         store.replicas.extend(order.create.iter().map(|new| ReplicaSurvey {
             peer_id: new.peers[0].id,

@@ -216,7 +216,7 @@ fn saved_routes_follow_epoch_rules_and_round_trip() {
 #[test]
 fn a_newer_command_is_distinguished_from_corruption() {
     use prost::Message;
-    use quorate_wire::placement_state as wire;
+    use quorate_proto::wire::placement_state as wire;
     let newer = wire::Command { version: CLUSTER_VERSION + 1, kind: None };
     let mut bytes = newer.encode_length_delimited_to_vec().into();
     let refused = Command::decode(&mut bytes);

@@ -1,14 +1,18 @@
 //! Tests of the requests that TiKV's clients make, in their usual order.
 
 use quorate_proto::limits::SENTINEL_START;
+use quorate_proto::route::RouteTag;
+use quorate_proto::wire::etcdserverpb::RangeRequest;
+use quorate_proto::wire::etcdserverpb::kv_client::KvClient;
+use quorate_proto::wire::health::HealthCheckRequest;
+use quorate_proto::wire::health::health_check_response::ServingStatus;
+use quorate_proto::wire::health::health_client::HealthClient;
+use quorate_proto::wire::keyspacepb::LoadKeyspaceRequest;
+use quorate_proto::wire::keyspacepb::keyspace_client::KeyspaceClient;
+use quorate_proto::wire::pdpb;
+use quorate_proto::wire::placement::RawClientReport;
+use quorate_proto::wire::placement::routes_client::RoutesClient;
 use quorate_proto::{Tso, memcomparable};
-use quorate_wire::etcdserverpb::{RangeRequest, kv_client::KvClient};
-use quorate_wire::health::health_client::HealthClient;
-use quorate_wire::health::{HealthCheckRequest, health_check_response::ServingStatus};
-use quorate_wire::keyspacepb::{LoadKeyspaceRequest, keyspace_client::KeyspaceClient};
-use quorate_wire::pdpb;
-use quorate_wire::placement::{RawClientReport, routes_client::RoutesClient};
-use quorate_wire::route::RouteTag;
 use tokio_stream::StreamExt as _;
 
 use crate::support::{

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use quorate_wire::pdpb::{self, pd_client::PdClient};
-use quorate_wire::placement as wire;
+use quorate_proto::wire::pdpb::pd_client::PdClient;
+use quorate_proto::wire::{pdpb, placement as wire};
 use tonic::Code;
 use tonic::transport::Channel;
 

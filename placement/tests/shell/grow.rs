@@ -6,10 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_placement::PlacementConfig;
-use quorate_wire::metadata::KNOWN_MEMBERS;
-use quorate_wire::pdpb::{GetMembersRequest, pd_client::PdClient};
-use quorate_wire::placement::change_member_request::Action;
-use quorate_wire::placement::{self as wire, admin_client::AdminClient};
+use quorate_proto::metadata::KNOWN_MEMBERS;
+use quorate_proto::wire::pdpb::GetMembersRequest;
+use quorate_proto::wire::pdpb::pd_client::PdClient;
+use quorate_proto::wire::placement as wire;
+use quorate_proto::wire::placement::admin_client::AdminClient;
+use quorate_proto::wire::placement::change_member_request::Action;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 

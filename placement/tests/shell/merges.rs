@@ -1,8 +1,8 @@
 //! Tests of manual merges: refusals, and progress reporting until completion.
 
 use quorate_placement::PlacementConfig;
-use quorate_wire::pdpb;
-use quorate_wire::placement::{self as wire, admin_client::AdminClient};
+use quorate_proto::wire::placement::admin_client::AdminClient;
+use quorate_proto::wire::{pdpb, placement as wire};
 use tonic::Code;
 
 use crate::support::{

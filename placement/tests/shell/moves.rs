@@ -3,7 +3,7 @@
 //! when a process exits.
 
 use quorate_placement::PlacementConfig;
-use quorate_wire::placement::change_member_request::Action;
+use quorate_proto::wire::placement::change_member_request::Action;
 
 use crate::grow::{CHANGE_TIMEOUT, active_voters, change, joining_config, members};
 use crate::support::{Member, cluster_id, free_address, within};

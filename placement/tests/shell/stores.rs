@@ -1,8 +1,7 @@
 //! Tests of stores that join, send heartbeats and receive scheduling commands.
 
 use quorate_placement::PlacementConfig;
-use quorate_wire::pdpb;
-use quorate_wire::placement as wire;
+use quorate_proto::wire::{pdpb, placement as wire};
 use tonic::Code;
 
 use crate::support::{

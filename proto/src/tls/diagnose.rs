@@ -110,7 +110,6 @@ pub fn rejection(error: &rustls::Error) -> String {
 }
 
 /// Returns true if an error text includes the [`rejection`] of a certificate for another host.
-#[doc(hidden)]
 pub fn is_host_mismatch(text: &str) -> bool {
     text.contains(HOST_MISMATCH)
 }

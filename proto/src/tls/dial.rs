@@ -73,7 +73,6 @@ impl Dialer {
     ///
     /// # Errors
     /// Fails if the address is invalid, or the host cannot be resolved.
-    #[doc(hidden)]
     pub async fn resolve(&self, address: &str) -> io::Result<(Vec<SocketAddr>, Self)> {
         let endpoint = endpoint(address).map_err(io::Error::other)?;
         let mut sockets = resolve(endpoint.uri()).await?;
@@ -137,7 +136,6 @@ impl Dialer {
     ///
     /// # Errors
     /// As for [`Self::connect`].
-    #[doc(hidden)]
     pub async fn connect_on_demand(
         &self,
         endpoint: &Endpoint,

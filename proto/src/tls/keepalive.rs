@@ -65,14 +65,12 @@ impl LinkActivity {
     }
 
     /// Closes the connection as if its keepalive had expired, which fails its calls.
-    #[doc(hidden)]
     pub fn close(&self) {
         self.closed.notify_one();
     }
 
     /// Starts the timeout of an on-demand connection, unless it is running. Any received byte ends
     /// it.
-    #[doc(hidden)]
     pub fn expect_response(&self) {
         self.expected.store(self.received() + 1, Relaxed);
         self.needs_checks.notify_one();

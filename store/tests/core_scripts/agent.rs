@@ -7,13 +7,13 @@ use std::time::Duration;
 use quorate_consensus::api::UnknownPeer;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_KEY_BYTES};
+use quorate_proto::wire::placement::{StoreOrders, StoreReport};
 use quorate_proto::{Epoch, KeyRange, NodeId, Peer, PeerId, Region, RegionId, Role, Term};
 use quorate_store::core::background::agent::{
     Agent, AgentEffect, AgentEvent, AgentOptions, SplitCounts,
 };
 use quorate_store::core::state::placement_time::PlacementTime;
 use quorate_store::core::{ApplyResponse, SplitOptions};
-use quorate_wire::placement::{StoreOrders, StoreReport};
 
 use super::world::{World, child, peer, peer_progress, region};
 
@@ -393,8 +393,8 @@ fn oversized_region_is_split() {
 }
 
 /// Returns the ids for `count` new regions.
-pub(crate) fn ids(count: u64) -> Vec<quorate_wire::placement::SplitIds> {
-    let ids = |region_id| quorate_wire::placement::SplitIds {
+pub(crate) fn ids(count: u64) -> Vec<quorate_proto::wire::placement::SplitIds> {
+    let ids = |region_id| quorate_proto::wire::placement::SplitIds {
         region_id,
         peer_ids: (1..=3).map(|store| region_id * 10 + store).collect(),
     };

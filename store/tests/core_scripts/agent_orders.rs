@@ -4,21 +4,21 @@
 use quorate_consensus::members::MembersRefusal;
 use quorate_consensus::view::PeerProgress;
 use quorate_proto::limits::RAISED_EPOCHS_SINCE;
-use quorate_proto::{Epoch, LogIndex, PeerId, RegionId, Role, Term};
-use quorate_store::core::background::agent::{AgentEffect, AgentEvent};
-use quorate_wire::placement::change_peers_step::Change;
-use quorate_wire::placement::order::Step;
-use quorate_wire::placement::{
+use quorate_proto::wire::placement::change_peers_step::Change;
+use quorate_proto::wire::placement::order::Step;
+use quorate_proto::wire::placement::{
     self as wire, AddLearner, ChangePeersStep, CommitMergeStep, DestroyPeerStep, EnterJoint,
     LeaveJoint, PrepareMergeStep, RaiseEpochStep, RaiseTermStep, RefuseMergeStep, RemoveLearner,
     RollbackMergeStep, SplitStep, StoreOrders, TransferLeaderStep,
 };
+use quorate_proto::{Epoch, LogIndex, PeerId, RegionId, Role, Term};
+use quorate_store::core::background::agent::{AgentEffect, AgentEvent};
 
 use super::agent::{Script, describe, ids, reports};
 use super::world::peer_progress;
 
 /// Returns an epoch with this `conf_ver`.
-fn epoch_at(conf_ver: u64) -> Option<quorate_wire::metapb::RegionEpoch> {
+fn epoch_at(conf_ver: u64) -> Option<quorate_proto::wire::metapb::RegionEpoch> {
     Some(Epoch { conf_ver, version: 1 }.into())
 }
 

@@ -2,17 +2,17 @@
 
 use bytes::Bytes;
 use quorate_proto::Tso;
+use quorate_proto::alignment::{MAX_SEQUENCE_BYTES, MAX_SEQUENCE_VALUES};
 use quorate_proto::limits::ALIGNED_COMMITS_SINCE;
+use quorate_proto::wire::kvrpcpb::atomic_write::{Condition, Update};
+use quorate_proto::wire::kvrpcpb::{
+    AtomicMismatch, PrewriteRequest, PrewriteResponse, SequenceValue, ValidatedRead, ValueSequence,
+};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_store::core::execution::result::RequestFailure;
 use quorate_store::core::execution::txn_scheduler::TxnStep;
 use quorate_store::core::mvcc::{MvccReader, versions_of};
 use quorate_store::core::request::ClientRequest;
-use quorate_wire::alignment::{MAX_SEQUENCE_BYTES, MAX_SEQUENCE_VALUES};
-use quorate_wire::kvrpcpb::atomic_write::{Condition, Update};
-use quorate_wire::kvrpcpb::{
-    AtomicMismatch, PrewriteRequest, PrewriteResponse, SequenceValue, ValidatedRead, ValueSequence,
-};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::blind_commits::{FRESH, Leader, atomic, commit_timestamps, puts};
 

@@ -6,18 +6,18 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_engine::{Cf, WriteBatch};
 use quorate_proto::limits::MAX_VALUE_BYTES;
+use quorate_proto::wire::kvrpcpb::atomic_write::{Condition, Update};
+use quorate_proto::wire::kvrpcpb::{
+    AtomicMismatch, AtomicWrite, BatchRollbackRequest, Fence, Mutation, Op, PrewriteRequest,
+    PrewriteResponse,
+};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_proto::{RegionId, Term, Tso};
 use quorate_store::core::execution::result::RequestFailure;
 use quorate_store::core::execution::txn_scheduler::{TxnStep, TxnTask};
 use quorate_store::core::format::command;
 use quorate_store::core::request::ClientRequest;
 use quorate_store::core::{ReadError, RegionError};
-use quorate_wire::kvrpcpb::atomic_write::{Condition, Update};
-use quorate_wire::kvrpcpb::{
-    AtomicMismatch, AtomicWrite, BatchRollbackRequest, Fence, Mutation, Op, PrewriteRequest,
-    PrewriteResponse,
-};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::txn_scheduler::{NOW, Store, parse, prewrite_response};
 use super::world::{child, dump, stamp};

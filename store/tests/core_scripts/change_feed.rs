@@ -11,16 +11,18 @@ use bytes::Bytes;
 use quorate_client::change_feed::{FeedEvent, FeedMerger, FeedOptions, NextRound};
 use quorate_engine::{Cf, EngineError, WriteBatch};
 use quorate_proto::limits::CHANGE_FEED_SINCE;
+use quorate_proto::wire::change_feed::read_response::Result as ReadResult;
+use quorate_proto::wire::change_feed::{HistoryGap, Position};
+use quorate_proto::wire::kvrpcpb::{
+    BatchRollbackRequest, CommitRequest, Mutation, PrewriteRequest,
+};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_proto::{KeyRange, RegionId, Term, Tso};
 use quorate_store::core::ReadMode;
 use quorate_store::core::execution::change_feed::{ChangeFeeds, FeedLimits, FeedRead};
 use quorate_store::core::execution::txn_scheduler::TxnStep;
 use quorate_store::core::format::{command, keys};
 use quorate_store::core::mvcc;
-use quorate_wire::change_feed::read_response::Result as ReadResult;
-use quorate_wire::change_feed::{HistoryGap, Position};
-use quorate_wire::kvrpcpb::{BatchRollbackRequest, CommitRequest, Mutation, PrewriteRequest};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 
 use super::offered_commit_ts::FRESH;

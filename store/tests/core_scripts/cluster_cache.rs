@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use quorate_engine::MemoryEngine;
+use quorate_proto::wire::metapb;
+use quorate_proto::wire::placement::{JoinResponse, StoreOrders};
+use quorate_proto::wire::recovery::StoreSurvey;
 use quorate_proto::{NodeId, StoreId};
 use quorate_store::core::RegionDirectory;
 use quorate_store::core::state::cluster_cache::ClusterCache;
-use quorate_wire::metapb;
-use quorate_wire::placement::{JoinResponse, StoreOrders};
-use quorate_wire::recovery::StoreSurvey;
 
 const WALL_MS: u64 = 1_000_000;
 

@@ -9,12 +9,12 @@ use quorate_proto::limits::{
     KNOWN_VERSION, MAX_BATCH_ITEMS, MAX_ENTRY_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, OutOfBounds,
     SizeLimits,
 };
+use quorate_proto::wire::command::{Command, RegionState, StoreIdent, Write};
 use quorate_proto::{KeyRange, RegionId};
 use quorate_store::core::format::command::{
     CommandError, Commands, Stamp, check_bounds, delete_all, delete_range, put, put_all, split,
 };
 use quorate_store::core::format::keys;
-use quorate_wire::command::{Command, RegionState, StoreIdent, Write};
 
 use super::world::child;
 

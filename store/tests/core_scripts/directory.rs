@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
+use quorate_proto::wire::kvrpcpb::Context;
+use quorate_proto::wire::metapb;
 use quorate_proto::{Epoch, PeerId, Region, RegionId, StoreId, Term};
 use quorate_store::core::background::peers::epoch_proves_removal;
 use quorate_store::core::state::directory::RegionConflict;
 use quorate_store::core::{PeerAdmission, RegionError, ReplicaState};
-use quorate_wire::kvrpcpb::Context;
-use quorate_wire::metapb;
 
 use super::world::{World, child, context, peer, region};
 

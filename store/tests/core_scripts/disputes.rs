@@ -6,6 +6,12 @@ use std::sync::Arc;
 
 use quorate_consensus::api::{MergeNotice, SnapshotInstall};
 use quorate_engine::{Cf, Engine, Reader as _, WriteBatch};
+use quorate_proto::wire::command::{PeerState, RegionState};
+use quorate_proto::wire::consistency::ReplicaPage;
+use quorate_proto::wire::consistency::replica_export_request::Part;
+use quorate_proto::wire::peer::{Envelope, SnapshotMeta};
+use quorate_proto::wire::placement::StoreOrders;
+use quorate_proto::wire::recovery::RecoveryOrder;
 use quorate_proto::{KeyRange, Peer, PeerId, Region, RegionId, Role};
 use quorate_store::core::ApplyResponse;
 use quorate_store::core::format::{command, keys};
@@ -14,12 +20,6 @@ use quorate_store::core::replica::release::saved_before_snapshot;
 use quorate_store::core::replica::saved::{self, SavedReader};
 use quorate_store::core::replica::unsafe_recovery::survey;
 use quorate_store::core::state::cluster_cache::ClusterCache;
-use quorate_wire::command::{PeerState, RegionState};
-use quorate_wire::consistency::ReplicaPage;
-use quorate_wire::consistency::replica_export_request::Part;
-use quorate_wire::peer::{Envelope, SnapshotMeta};
-use quorate_wire::placement::StoreOrders;
-use quorate_wire::recovery::RecoveryOrder;
 
 use super::disk::Disk;
 use super::install::receive;

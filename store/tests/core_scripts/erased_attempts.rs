@@ -1,13 +1,13 @@
 //! Tests that no commit is repeated after a range deletion has removed its records.
 
-use quorate_store::core::execution::txn_scheduler::TxnStep;
-use quorate_wire::kvrpcpb::atomic_write::{Condition, Update};
-use quorate_wire::kvrpcpb::{
+use quorate_proto::wire::kvrpcpb::atomic_write::{Condition, Update};
+use quorate_proto::wire::kvrpcpb::{
     BatchRollbackRequest, DeleteRangeRequest, PrewriteRequest, SequenceValue, TxnContext,
     ValueSequence,
 };
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_store::core::execution::txn_scheduler::TxnStep;
 
 use super::blind_commits::{Leader, atomic, puts};
 use super::txn_scheduler::{parse, prewrite_response, result};

@@ -6,6 +6,12 @@ use proptest::prelude::*;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use quorate_engine::Engine;
+use quorate_proto::wire::kvrpcpb::*;
+use quorate_proto::wire::raw::{
+    Cursor, IncrementRequest, OperationId, OperationRequest, WatchRequest,
+};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::{OnceRequest, batch_commands_request};
 use quorate_proto::{KeyRange, Tso};
 use quorate_store::core::ReadMode;
 use quorate_store::core::execution::result::{RequestFailure, RequestOutput};
@@ -16,10 +22,6 @@ use quorate_store::core::mvcc::{
 };
 use quorate_store::core::request::{ClientRequest, FirstStep, PendingOp, ReadStep};
 use quorate_store::core::state::placement_time::PlacementTime;
-use quorate_wire::kvrpcpb::*;
-use quorate_wire::raw::{Cursor, IncrementRequest, OperationId, OperationRequest, WatchRequest};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::{OnceRequest, batch_commands_request};
 
 use super::txn_scheduler::{NOW, Store, parse};
 use super::world::context;

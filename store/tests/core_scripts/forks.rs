@@ -2,10 +2,9 @@
 
 use quorate_consensus::api::MergeNotice;
 use quorate_engine::MemoryEngine;
-use quorate_proto::{Epoch, Region, RegionId};
+use quorate_proto::{Epoch, Region, RegionId, generation};
 use quorate_store::core::ApplyResponse;
 use quorate_store::core::format::command;
-use quorate_wire::generation;
 
 use super::world::{World, child, stamp};
 

@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use quorate_consensus::time::Instant;
 use quorate_engine::{Cf, WriteBatch};
+use quorate_proto::wire::kvrpcpb::LockInfo;
+use quorate_proto::wire::placement::{SafePoints, StoreOrders};
 use quorate_proto::{RegionId, Term, Tso};
 use quorate_store::core::background::agent::{AgentEffect, AgentEvent};
 use quorate_store::core::execution::result::RequestResult;
@@ -15,8 +17,6 @@ use quorate_store::core::mvcc::{
     commit, prewrite,
 };
 use quorate_store::core::{ApplyResponse, ReadMode};
-use quorate_wire::kvrpcpb::LockInfo;
-use quorate_wire::placement::{SafePoints, StoreOrders};
 
 use super::agent::{Script, reports};
 use super::transactions::puts;

@@ -2,12 +2,12 @@
 
 use quorate_consensus::liveness::quiescence::QuiescentPeriod;
 use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::wire::kvrpcpb::RawPutRequest;
+use quorate_proto::wire::placement::{SafePoints, StoreOrders};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_proto::{PeerId, RegionId, Term};
 use quorate_store::core::background::agent::{AgentEffect, AgentEvent};
 use quorate_store::core::request::ClientRequest;
-use quorate_wire::kvrpcpb::RawPutRequest;
-use quorate_wire::placement::{SafePoints, StoreOrders};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::agent::{Script, describe, reports};
 use super::world::{context, peer_progress, region};

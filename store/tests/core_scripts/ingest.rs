@@ -7,11 +7,12 @@ use prost::Message as _;
 use quorate_engine::{Cf, Engine, EngineError, MemoryEngine};
 use quorate_proto::RegionId;
 use quorate_proto::limits::{KNOWN_VERSION, MAX_KEY_BYTES};
+use quorate_proto::wire::command::Command;
+use quorate_proto::wire::command::command::Raw;
+use quorate_proto::wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
 use quorate_store::core::format::{command, keys};
 use quorate_store::core::replica::ingest::{self, IngestError, IngestPlan, IngestWriter};
 use quorate_store::core::{Applier, ApplyResponse, RegionError, mvcc};
-use quorate_wire::command::{Command, command::Raw};
-use quorate_wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
 
 use super::disk::Disk;
 use super::world::{STORE, World, context, dump, peer, stamp, task};

@@ -3,17 +3,17 @@
 
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
+use quorate_proto::legacy::load_split_keys;
+use quorate_proto::wire::kvrpcpb::{RawGetRequest, RawPutRequest};
+use quorate_proto::wire::placement::order::Step;
+use quorate_proto::wire::placement::{Order, SplitStep, StoreOrders};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_proto::{PeerId, RegionId, Term, Tso, memcomparable};
 use quorate_store::core::background::agent::{AgentEffect, AgentEvent};
 use quorate_store::core::execution::read::TxnRead;
 use quorate_store::core::mvcc::ReadAt;
 use quorate_store::core::request::{ClientRequest, ReadStep};
 use quorate_store::core::{AdmittedRead, RawScan, ReadMode, ReadPath};
-use quorate_wire::kvrpcpb::{RawGetRequest, RawPutRequest};
-use quorate_wire::legacy::load_split_keys;
-use quorate_wire::placement::order::Step;
-use quorate_wire::placement::{Order, SplitStep, StoreOrders};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::agent::{Script, describe, ids, reports};
 use super::world::{World, context};

@@ -4,13 +4,13 @@
 use bytes::Bytes;
 use quorate_consensus::worker::ApplyOutcome;
 use quorate_engine::Cf;
+use quorate_proto::wire::command::PeerState;
 use quorate_proto::{Epoch, LogIndex, PeerId, Region, RegionId, Role};
 use quorate_store::core::format::command::{self, Stamp, put};
 use quorate_store::core::format::keys;
 use quorate_store::core::replica::merge_rules::MERGE_VERSION_GAP;
 use quorate_store::core::state::directory::PendingMerge;
 use quorate_store::core::{ApplyResponse, RegionError, ReplicaState};
-use quorate_wire::command::PeerState;
 
 use super::disk::Disk;
 use super::world::{World, child, context, dump, region, stamp};

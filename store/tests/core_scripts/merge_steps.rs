@@ -4,12 +4,12 @@
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::PeerProgress;
+use quorate_proto::wire::placement::{
+    CommitMergeStep, PrepareMergeStep, RefuseMergeStep, RollbackMergeStep,
+};
 use quorate_proto::{Epoch, LogIndex, PeerId, Region, Term};
 use quorate_store::core::background::merge::{self, MergeError};
 use quorate_store::core::{ApplyResponse, RegionError, Reporter};
-use quorate_wire::placement::{
-    CommitMergeStep, PrepareMergeStep, RefuseMergeStep, RollbackMergeStep,
-};
 
 use super::disk::Disk;
 use super::merge::prepare;

@@ -163,7 +163,7 @@ fn merged_replica_is_destroyed_at_once_if_the_target_does_not_need_it<D: Disk>()
     assert_eq!(admit(&world, &install, false), Ok(()));
     let snapshot_state = parse_state(install.state.clone()).unwrap();
     assert_eq!(snapshot_state.merged_regions, [RegionId(1)]);
-    let mut without_merged_list = quorate_wire::command::SnapshotState {
+    let mut without_merged_list = quorate_proto::wire::command::SnapshotState {
         region: Some((&snapshot_state.region).into()),
         time_ms: snapshot_state.time_ms,
         ..Default::default()
@@ -296,7 +296,7 @@ fn admitted_snapshot_survives_the_removal_of_a_link_in_a_chain_of_merges<D: Disk
     world.applier.on_merge_notification(notification(&second, 3));
     // Omit the list of merged regions. A real snapshot may lack these merges too, because it lists
     // only the most recent ones.
-    let without_merged_list = quorate_wire::command::SnapshotState {
+    let without_merged_list = quorate_proto::wire::command::SnapshotState {
         region: Some(sender.region(3).as_ref().into()),
         ..Default::default()
     };

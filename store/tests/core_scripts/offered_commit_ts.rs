@@ -1,15 +1,15 @@
 //! Tests of when a commit uses the timestamp that its client offers in `min_commit_ts`, and when it
 //! fetches a fresh one.
 
+use quorate_proto::wire::kvrpcpb::{
+    BatchGetRequest, GetRequest, Mutation, Op, PessimisticLockRequest, PrewriteRequest,
+    ScanRequest, ScanResponse, TxnContext,
+};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_proto::{Term, Tso};
 use quorate_store::core::execution::txn_scheduler::TxnStep;
 use quorate_store::core::request::{ClientRequest, ReadStep};
 use quorate_store::core::{ReadError, ReadMode};
-use quorate_wire::kvrpcpb::{
-    BatchGetRequest, GetRequest, Mutation, Op, PessimisticLockRequest, PrewriteRequest,
-    ScanRequest, ScanResponse, TxnContext,
-};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::txn_scheduler::{NOW, Store, parse, prewrite_response};
 use super::world::child;

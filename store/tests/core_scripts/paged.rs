@@ -4,6 +4,10 @@
 use bytes::Bytes;
 use prost::Message;
 use quorate_consensus::time::Instant;
+use quorate_proto::wire::kvrpcpb::{
+    Context, KvPair, RawScanRequest, RawScanResponse, ScanRequest, ScanResponse, TxnContext,
+};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_proto::{Term, Tso, memcomparable};
 use quorate_store::core::execution::result::{RequestFailure, RequestOutput};
 use quorate_store::core::format::command::{put_all, txn_writes};
@@ -12,10 +16,6 @@ use quorate_store::core::request::{
     ClientRequest, MAX_STREAMED_BYTES, Measurement, PagedRead, ReadStep,
 };
 use quorate_store::core::{ReadMode, RegionError};
-use quorate_wire::kvrpcpb::{
-    Context, KvPair, RawScanRequest, RawScanResponse, ScanRequest, ScanResponse, TxnContext,
-};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::transactions::puts;
 use super::world::{World, child, context, region, stamp};

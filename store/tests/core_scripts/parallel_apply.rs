@@ -7,12 +7,12 @@ use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use quorate_consensus::worker::StateMachine;
 use quorate_engine::Cf;
+use quorate_proto::wire::command::Command;
 use quorate_proto::{LogIndex, PeerId, RegionId};
 use quorate_store::core::format::command::{self, has_only_data_commands};
 use quorate_store::core::{
     AppliedRequest, ApplyListener, ApplyResponse, ReplicaState, StoreMachine,
 };
-use quorate_wire::command::Command;
 
 use super::install::receive;
 use super::world::{World, child, dump, region, stamp, task};

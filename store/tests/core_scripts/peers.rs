@@ -5,14 +5,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_consensus::members::{GroupMember, Reconfigured};
 use quorate_engine::{Cf, Engine, MemoryEngine, Reader, WriteBatch};
+use quorate_proto::wire::placement::change_peers_step::Change as Step;
+use quorate_proto::wire::placement::{EnterJoint, LeaveJoint};
 use quorate_proto::{Epoch, NodeId, Peer, PeerId, Region, RegionId, Role, StoreId};
 use quorate_store::core::background::peers::{PeersPlan, plan};
 use quorate_store::core::format::command::{self, Stamp};
 use quorate_store::core::format::keys;
 use quorate_store::core::state::directory::RegionConflict;
 use quorate_store::core::{Applier, ApplyResponse, PeerAdmission, RegionError, ReplicaState};
-use quorate_wire::placement::change_peers_step::Change as Step;
-use quorate_wire::placement::{EnterJoint, LeaveJoint};
 
 use super::world::{STORE, World, context, dump, peer_progress, region, stamp};
 
@@ -212,7 +212,7 @@ fn split_children_inherit_peer_roles() {
     let mut world = World::new(vec![region(1, "", "")]);
     apply(&mut world, 1, "1 2 3 4l");
     apply(&mut world, 1, "1 2d 3 4i");
-    let split = |key: &str, stores: [u64; 4]| quorate_wire::command::SplitTo {
+    let split = |key: &str, stores: [u64; 4]| quorate_proto::wire::command::SplitTo {
         key: Bytes::copy_from_slice(key.as_bytes()),
         region_id: 9,
         peer_ids: stores.map(|store| 90 + store).to_vec(),

@@ -7,6 +7,12 @@ use bytes::Bytes;
 use quorate_engine::{Cf, WriteBatch};
 use quorate_proto::access::{AccessRules, Permissions, Principal, RoleGrant};
 use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::quota::Measure;
+use quorate_proto::reason::{self, Cause};
+use quorate_proto::wire::access::RoleBindings;
+use quorate_proto::wire::kvrpcpb::{Context, Mutation, PrewriteRequest, RawPutRequest, TxnContext};
+use quorate_proto::wire::placement::{Quota, QuotaKeys, QuotaList, StoreOrders};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_proto::{Term, Tso, memcomparable};
 use quorate_store::core::SplitOptions;
 use quorate_store::core::background::measure;
@@ -17,12 +23,6 @@ use quorate_store::core::mvcc::{
 };
 use quorate_store::core::request::ClientRequest;
 use quorate_store::core::state::cluster_cache::ClusterCache;
-use quorate_wire::access::RoleBindings;
-use quorate_wire::kvrpcpb::{Context, Mutation, PrewriteRequest, RawPutRequest, TxnContext};
-use quorate_wire::placement::{Quota, QuotaKeys, QuotaList, StoreOrders};
-use quorate_wire::quota::Measure;
-use quorate_wire::reason::{self, Cause};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 

@@ -4,24 +4,24 @@ use bytes::Bytes;
 use quorate_client::idempotency::{self, WriteSession, named};
 use quorate_consensus::time::Instant;
 use quorate_engine::{Cf, Reader as _};
-use quorate_proto::checksum::crc64;
+use quorate_proto::checksum::Checksum;
 use quorate_proto::limits::{KNOWN_VERSION, TIMED_WATCH_SINCE, TIMED_WATCH_TAG};
+use quorate_proto::tikv_checksum::crc64;
+use quorate_proto::wire::kvrpcpb::{
+    Context, KeyRange, KvPair, RawBatchPutRequest, RawCasRequest, RawChecksumRequest,
+    RawDeleteRangeRequest, RawGetRequest, RawPutRequest,
+};
+use quorate_proto::wire::raw::{
+    Cursor, IncrementRequest, OperationId, WatchRequest, WatchResponse, WatchTimes,
+};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_store::core::execution::read::WatchPolls;
 use quorate_store::core::execution::result::{RequestFailure, RequestOutput};
 use quorate_store::core::format::{command, value};
 use quorate_store::core::request::{ClientRequest, ReadStep, RequestKind, to_wire};
 use quorate_store::core::state::journal::{operations, watch_log};
 use quorate_store::core::{ApplyResponse, ReadMode, RegionError, WriteOutput};
-use quorate_wire::checksum::Checksum;
-use quorate_wire::kvrpcpb::{
-    Context, KeyRange, KvPair, RawBatchPutRequest, RawCasRequest, RawChecksumRequest,
-    RawDeleteRangeRequest, RawGetRequest, RawPutRequest,
-};
-use quorate_wire::raw::{
-    Cursor, IncrementRequest, OperationId, WatchRequest, WatchResponse, WatchTimes,
-};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::merge::{commit_command, prepare};
 use super::world::{World, child, context, dump, region, stamp};
@@ -29,7 +29,7 @@ use super::world::{World, child, context, dump, region, stamp};
 const NOW: u64 = 1_800_000_000_000;
 
 fn wrap(id: &OperationId, write: RequestCmd) -> RequestCmd {
-    quorate_wire::map_as_public(write, |write| idempotency::wrap(id, write))
+    quorate_proto::map_as_public(write, |write| idempotency::wrap(id, write))
 }
 
 fn world() -> World {
@@ -390,7 +390,7 @@ fn a_compare_and_delete_needs_cluster_version_11_and_is_seen_by_watchers() {
     assert_eq!(world.get("a"), None);
     let changes = poll(&world, next).changes;
     let kinds: Vec<_> = changes.iter().map(|change| change.kind()).collect();
-    assert_eq!(kinds, [quorate_wire::raw::change::Kind::Delete]);
+    assert_eq!(kinds, [quorate_proto::wire::raw::change::Kind::Delete]);
 }
 
 #[test]

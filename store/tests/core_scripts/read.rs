@@ -6,12 +6,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::{MAX_READ_BYTES, MAX_SCAN_LIMIT, MAX_VALUE_BYTES};
+use quorate_proto::wire::kvrpcpb::{Context, KeyRange, KvPair, RawBatchScanRequest};
 use quorate_proto::{PeerId, RegionId, Term};
 use quorate_store::core::format::command::put_all;
 use quorate_store::core::{
     AdmittedRead, ConfirmError, RawScan, ReadAdmission, ReadError, ReadMode, RegionError,
 };
-use quorate_wire::kvrpcpb::{Context, KeyRange, KvPair, RawBatchScanRequest};
 
 use super::world::{World, child, context, peer, region, stamp};
 

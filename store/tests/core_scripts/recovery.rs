@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_engine::Cf;
+use quorate_proto::wire::recovery::RecoveryOrder;
 use quorate_proto::{Epoch, LogIndex, Region};
 use quorate_store::core::format::command;
 use quorate_store::core::replica::merge_rules::MERGE_VERSION_GAP;
 use quorate_store::core::replica::unsafe_recovery::{RecoveryOrderError, survey};
 use quorate_store::core::{Applier, ApplyResponse};
-use quorate_wire::recovery::RecoveryOrder;
 
 use super::merge::commit_command;
 use super::merge_catch_up::write_log;

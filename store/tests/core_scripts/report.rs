@@ -6,11 +6,11 @@ use std::time::Duration;
 use quorate_consensus::snapshot::SnapshotProgress;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::PeerProgress;
+use quorate_proto::wire::placement::{HostedReplica, RegionReport, StoreReport};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
 use quorate_store::core::SplitOptions;
 use quorate_store::core::background::measure;
 use quorate_store::core::{Reporter, add_snapshots, leaderless_region};
-use quorate_wire::placement::{HostedReplica, RegionReport, StoreReport};
 
 use super::world::{World, child, peer_progress, region};
 

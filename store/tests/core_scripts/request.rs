@@ -1,15 +1,15 @@
 //! Tests of raw requests, step by step, with concurrent events between the steps.
 
 use quorate_consensus::time::Instant;
+use quorate_proto::wire::kvrpcpb::{Context, RawCasRequest, RawGetRequest, RawPutRequest};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::{PeerId, RegionId, Term};
 use quorate_store::core::execution::result::{RequestFailure, RequestOutput};
 use quorate_store::core::request::{ClientRequest, ReadRequest, ReadStep, to_wire};
 use quorate_store::core::{
     AdmittedRead, ApplyResponse, ReadMode, ReadPath, RegionError, StaleClock,
 };
-use quorate_wire::kvrpcpb::{Context, RawCasRequest, RawGetRequest, RawPutRequest};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::world::{World, child, context, region};
 

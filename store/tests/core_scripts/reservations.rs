@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use quorate_proto::access::{AccessRules, Permissions, Principal, RoleGrant};
+use quorate_proto::wire::access::RoleBindings;
+use quorate_proto::wire::kvrpcpb::{
+    KeyRange, Mutation, PrewriteRequest, Reservation, ScanLockRequest, TxnContext,
+};
+use quorate_proto::wire::placement::ReservationEntry;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_store::core::RegionError;
 use quorate_store::core::execution::result::RequestFailure;
 use quorate_store::core::execution::txn_scheduler::{TxnStep, TxnTask};
 use quorate_store::core::request::ClientRequest;
-use quorate_wire::access::RoleBindings;
-use quorate_wire::kvrpcpb::{
-    KeyRange, Mutation, PrewriteRequest, Reservation, ScanLockRequest, TxnContext,
-};
-use quorate_wire::placement::ReservationEntry;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::txn_scheduler::{NOW, Store, parse, result};
 use super::world::child;

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_engine::{Cf, WriteBatch};
+use quorate_proto::wire::placement::RegionReport;
 use quorate_proto::{Region, Term, Tso, memcomparable};
 use quorate_store::core::background::agent::{Agent, AgentEffect, AgentEvent, AgentOptions};
 use quorate_store::core::background::measure;
 use quorate_store::core::format::command::{delete_all, delete_range, put_all, txn_writes};
 use quorate_store::core::{ApplyResponse, SplitOptions};
-use quorate_wire::placement::RegionReport;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 

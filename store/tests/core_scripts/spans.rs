@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use quorate_engine::{Reader, RocksEngine, WriteBatch};
 use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::wire::kvrpcpb::{self, ScanPage, ScanRequest, ScanResponse};
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::{KeyRange, Term, Tso};
 use quorate_store::core::execution::read::TxnRead;
 use quorate_store::core::format::command::{delete_versions, txn_writes};
@@ -12,8 +14,6 @@ use quorate_store::core::mvcc::{
     self, CommitMode, GcCursor, GcLimits, MutationKind, MvccReader, PrewriteStep, ReadAt,
 };
 use quorate_store::core::{ApplyResponse, ReadMode, ReadPath};
-use quorate_wire::kvrpcpb::{self, ScanPage, ScanRequest, ScanResponse};
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::transactions::puts;
 use super::world::{World, context, region, stamp};

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_engine::Cf;
+use quorate_proto::wire::command::SplitTo;
 use quorate_proto::{Epoch, LogIndex, PeerId, RegionId, Term};
 use quorate_store::core::format::command::{self, Stamp, put};
 use quorate_store::core::format::keys;
 use quorate_store::core::{ApplyResponse, PeerAdmission, RegionError, ReplicaState};
-use quorate_wire::command::SplitTo;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 

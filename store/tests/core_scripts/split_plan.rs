@@ -6,6 +6,8 @@ use bytes::Bytes;
 use quorate_engine::Cf;
 use quorate_proto::KeyRange;
 use quorate_proto::limits::SENTINEL_START;
+use quorate_proto::wire::command::SplitTo;
+use quorate_proto::wire::placement::SplitIds;
 use quorate_store::core::background::measure::{self, ScanNeed};
 use quorate_store::core::background::split::{
     self, MAX_PARTS, SplitError, SplitOptions, plan_half, planned, validate_keys,
@@ -13,8 +15,6 @@ use quorate_store::core::background::split::{
 use quorate_store::core::format::command::{Commands, put_all};
 use quorate_store::core::state::size::Scan;
 use quorate_store::core::{ApplyResponse, RegionError};
-use quorate_wire::command::SplitTo;
-use quorate_wire::placement::SplitIds;
 
 use super::world::{World, child, dump, region, stamp};
 

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use quorate_consensus::api::SnapshotInstall;
 use quorate_engine::{Cf, Engine, WriteBatch};
 use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::wire::command::Command;
 use quorate_proto::{KeyRange, Region, RegionId, Term, Tso, memcomparable};
 use quorate_store::core::background::split::{SplitOptions, plan_half};
 use quorate_store::core::format::command::{
@@ -15,7 +16,6 @@ use quorate_store::core::mvcc::{
     PrewriteStep, ReadAt, encoded_range, get, prewrite,
 };
 use quorate_store::core::{ApplyResponse, RegionError};
-use quorate_wire::command::Command;
 
 use super::merge;
 use super::split_plan::scan;
@@ -264,7 +264,7 @@ fn a_key_with_many_versions_is_separated_from_the_keys_after_it() {
 fn a_write_to_an_unknown_family_stops_the_store() {
     use prost::Message;
     let mut world = World::new(vec![region(1, "", "")]);
-    let write = quorate_wire::command::Write { family: 99, ..Default::default() };
+    let write = quorate_proto::wire::command::Write { family: 99, ..Default::default() };
     let command = Command { version: 1, writes: vec![write], ..Command::default() };
     let task = world.task(1, &[command.encode_length_delimited_to_vec().into()]);
     let error = world.try_apply(vec![task]).0.err().unwrap();

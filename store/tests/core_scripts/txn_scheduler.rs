@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::wire::kvrpcpb::{
+    CheckTxnStatusRequest, GetRequest, Mutation, Op, PessimisticLockRequest,
+    PessimisticLockResponse, PessimisticRollbackRequest, PrewriteRequest, PrewriteResponse,
+    ResolveLockRequest, TxnContext,
+};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::{Term, Tso};
 use quorate_store::core::execution::result::{RequestFailure, RequestOutput};
 use quorate_store::core::execution::txn_scheduler::{TxnRuntime, TxnStep, TxnTask};
 use quorate_store::core::mvcc::WaitFor;
 use quorate_store::core::request::{ClientRequest, MemoryLockStep, ReadStep};
 use quorate_store::core::{ApplyResponse, ReadError, ReadMode, ReadPath, RegionError};
-use quorate_wire::kvrpcpb::{
-    CheckTxnStatusRequest, GetRequest, Mutation, Op, PessimisticLockRequest,
-    PessimisticLockResponse, PessimisticRollbackRequest, PrewriteRequest, PrewriteResponse,
-    ResolveLockRequest, TxnContext,
-};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::world::{World, child, context, region};
 

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use quorate_proto::limits::{MAX_KEY_BYTES, MAX_VALIDATED_READS};
+use quorate_proto::wire::kvrpcpb::{PrewriteRequest, PrewriteResponse, ValidatedRead};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_store::core::execution::result::RequestFailure;
 use quorate_store::core::execution::txn_scheduler::TxnStep;
 use quorate_store::core::request::ClientRequest;
-use quorate_wire::kvrpcpb::{PrewriteRequest, PrewriteResponse, ValidatedRead};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::blind_commits::{FRESH, Leader, puts};
 use super::txn_scheduler::prewrite_response;

@@ -9,16 +9,15 @@ use quorate_proto::KeyRange;
 use quorate_proto::limits::{
     KEPT_HISTORY_SINCE, KNOWN_VERSION, SPARSE_FEEDS_SINCE, THINNED_HISTORY_SINCE,
 };
-use quorate_proto::wire::raw::WatchResponse;
+use quorate_proto::wire::kvrpcpb::{KvPair, RawBatchPutRequest, RawPutRequest};
+use quorate_proto::wire::raw::{Cursor, WatchRequest, WatchResponse};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_store::core::ApplyResponse;
 use quorate_store::core::execution::read::WatchPolls;
 use quorate_store::core::format::keys;
 use quorate_store::core::request::{ClientRequest, RequestKind, to_wire};
 use quorate_store::core::state::journal::{watch_log, watched};
-use quorate_wire::kvrpcpb::{KvPair, RawBatchPutRequest, RawPutRequest};
-use quorate_wire::raw::{Cursor, WatchRequest};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::merge::{commit_command, prepare};
 use super::world::{World, child, context, dump, region};

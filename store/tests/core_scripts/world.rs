@@ -9,6 +9,8 @@ use quorate_consensus::api::{ApplyTask, CommittedEntry};
 use quorate_consensus::view::{PeerProgress, ReplicationStatus};
 use quorate_consensus::worker::ApplyOutcome;
 use quorate_engine::{Cf, Direction, Engine, EngineError, MemoryEngine, Reader};
+use quorate_proto::wire::command::{Command, SplitTo};
+use quorate_proto::wire::kvrpcpb::Context;
 use quorate_proto::{
     Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Role, StoreId, Term,
 };
@@ -17,8 +19,6 @@ use quorate_store::core::format::keys;
 use quorate_store::core::{
     AdmittedRegion, AppliedRequest, Applier, ApplyResponse, LocalRegion, ReadPath, RegionDirectory,
 };
-use quorate_wire::command::{Command, SplitTo};
-use quorate_wire::kvrpcpb::Context;
 
 use super::disk::Disk;
 

@@ -7,18 +7,18 @@ mod placement;
 use std::path::Path;
 use std::time::Duration;
 
+use quorate_proto::wire::health::HealthCheckRequest;
+use quorate_proto::wire::health::health_client::HealthClient;
+use quorate_proto::wire::kvrpcpb::{Context, RawGetRequest, RawGetResponse, RawPutRequest};
+use quorate_proto::wire::metapb;
+use quorate_proto::wire::placement::order::Step;
+use quorate_proto::wire::placement::{Order, SplitStep};
+use quorate_proto::wire::tikvpb::BatchCommandsRequest;
+use quorate_proto::wire::tikvpb::batch_commands_request::{Request, request};
+use quorate_proto::wire::tikvpb::batch_commands_response::response;
+use quorate_proto::wire::tikvpb::tikv_client::TikvClient;
 use quorate_store::{StoreConfig, StoreError, run};
 use quorate_test_support::http::{HttpPage, get_async};
-use quorate_wire::health::HealthCheckRequest;
-use quorate_wire::health::health_client::HealthClient;
-use quorate_wire::kvrpcpb::{Context, RawGetRequest, RawGetResponse, RawPutRequest};
-use quorate_wire::metapb;
-use quorate_wire::placement::order::Step;
-use quorate_wire::placement::{Order, SplitStep};
-use quorate_wire::tikvpb::BatchCommandsRequest;
-use quorate_wire::tikvpb::batch_commands_request::{Request, request};
-use quorate_wire::tikvpb::batch_commands_response::response;
-use quorate_wire::tikvpb::tikv_client::TikvClient;
 use tokio::sync::oneshot;
 use tonic::transport::Channel;
 

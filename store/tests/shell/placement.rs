@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use futures::Stream;
 use parking_lot::Mutex;
-use quorate_wire::metapb;
-use quorate_wire::pdpb;
-use quorate_wire::pdpb::pd_server::{Pd, PdServer};
-use quorate_wire::pdpb::*;
-use quorate_wire::placement::placement_server::{Placement, PlacementServer};
-use quorate_wire::placement::*;
+use quorate_proto::wire::metapb;
+use quorate_proto::wire::pdpb;
+use quorate_proto::wire::pdpb::pd_server::{Pd, PdServer};
+use quorate_proto::wire::pdpb::*;
+use quorate_proto::wire::placement::placement_server::{Placement, PlacementServer};
+use quorate_proto::wire::placement::*;
 use tokio::sync::broadcast;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -231,7 +231,7 @@ macro_rules! impl_pd_with_unsupported_calls {
                 _: Request<GetMembersRequest>,
             ) -> RpcResult<GetMembersResponse> {
                 let urls = vec![format!("http://{}", self.address)];
-                let member = quorate_wire::pdpb::Member {
+                let member = quorate_proto::wire::pdpb::Member {
                     name: "placement-1".to_owned(),
                     member_id: 1,
                     peer_urls: urls.clone(),

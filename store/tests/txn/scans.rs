@@ -1,9 +1,9 @@
 //! Tests of transactional scans.
 
 use proptest::prelude::*;
+use quorate_proto::wire::kvrpcpb::{KvPair, ScanPage};
 use quorate_proto::{KeyRange, Tso};
 use quorate_store::core::mvcc::*;
-use quorate_wire::kvrpcpb::{KvPair, ScanPage};
 
 use crate::world::{Txn, World, key, long_value, text, ts};
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_engine::{Cf, Direction, Engine, EngineError, Op, Reader, Visit, WriteBatch};
+use quorate_proto::wire::kvrpcpb::ScanPage;
 use quorate_proto::{Epoch, KeyRange, Region, RegionId, Tso};
 use quorate_store::core::mvcc::wire::read_page;
 use quorate_store::core::mvcc::*;
-use quorate_wire::kvrpcpb::ScanPage;
 
 use crate::world::{Txn, World, key, ts};
 

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use quorate_engine::{Cf, Engine, Reader, WriteBatch};
+use quorate_proto::wire::kvrpcpb::ScanPage;
 use quorate_proto::{KeyRange, Tso};
 use quorate_store::core::mvcc::wire::read_page;
 use quorate_store::core::mvcc::*;
-use quorate_wire::kvrpcpb::ScanPage;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 

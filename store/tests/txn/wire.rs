@@ -2,10 +2,10 @@
 //! clients rely on.
 
 use bytes::Bytes;
+use quorate_proto::wire::kvrpcpb::{self, Op, TxnContext};
 use quorate_proto::{KeyRange, Tso, memcomparable};
 use quorate_store::core::mvcc::wire::*;
 use quorate_store::core::mvcc::*;
-use quorate_wire::kvrpcpb::{self, Op, TxnContext};
 
 use crate::pessimistic::request;
 use crate::world::{Txn, World, key, ts};

@@ -18,7 +18,7 @@ impl TlsCluster {
     }
 
     /// Returns the first password as a node sees it.
-    async fn password(&self) -> quorate_wire::access::Password {
+    async fn password(&self) -> quorate_proto::wire::access::Password {
         let addresses = [self.members[0].address.clone()];
         let node = connect(dialer(&self.home().join("certs"), "node"), &addresses).await;
         node.placement().passwords(0).await.unwrap().passwords.remove(0)

@@ -4,8 +4,8 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use futures::{Stream, StreamExt as _, stream};
 use prost::Message as _;
 use quorate_proto::limits::MAX_BATCH_ITEMS;
-use quorate_wire::kvrpcpb::*;
-use quorate_wire::tikvpb::BatchCommandsResponse;
+use quorate_proto::wire::kvrpcpb::*;
+use quorate_proto::wire::tikvpb::BatchCommandsResponse;
 use tonic::codec::{Codec, CompressionEncoding::Gzip, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::{Code, Status, Streaming, client::Grpc, transport::Channel};
 

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_wire::kvrpcpb::{KeyRange, Mutation, PrewriteRequest, Reservation, ScanLockRequest};
+use quorate_proto::wire::kvrpcpb::{
+    KeyRange, Mutation, PrewriteRequest, Reservation, ScanLockRequest,
+};
 use serde_json::Value;
 
 use super::revocation::TlsCluster;

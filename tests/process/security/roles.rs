@@ -183,8 +183,8 @@ fn the_cli_is_confined_to_its_prefix(
 }
 
 async fn only_an_administrator_splits(as_admin: &Dialer, as_shop: &Dialer, store: &str) {
-    use quorate_wire::kvrpcpb::SplitRegionRequest;
-    use quorate_wire::tikvpb::tikv_client::TikvClient;
+    use quorate_proto::wire::kvrpcpb::SplitRegionRequest;
+    use quorate_proto::wire::tikvpb::tikv_client::TikvClient;
     // The administrator passes the role check and fails because the request names no region.
     for (dialer, is_denied) in [(as_shop, true), (as_admin, false)] {
         let request = SplitRegionRequest { split_key: "shop/m".into(), ..Default::default() };
@@ -256,7 +256,7 @@ async fn tikv_client_is_confined_to_its_prefix(certs: &Path, members: &[String])
 
 /// The Java client sends scans without an end key.
 async fn a_scan_without_an_end_returns_the_readable_keys(admin: &Client, as_shop: &Dialer) {
-    use quorate_wire::kvrpcpb as wire;
+    use quorate_proto::wire::kvrpcpb as wire;
 
     let txn = admin.begin().await.unwrap();
     for key in ["news/z", "other/z", "shop/z", "tax/z"] {

@@ -3,8 +3,8 @@
 
 use quorate_client::Client;
 use quorate_proto::tls::Dialer;
+use quorate_proto::wire::kvrpcpb::*;
 use quorate_test_support::{Cluster, ClusterShape, eventually};
-use quorate_wire::kvrpcpb::*;
 use tikv_client::{CheckLevel, Error, Transaction, TransactionClient, TransactionOptions};
 
 use super::RECOVERY_TIMEOUT;

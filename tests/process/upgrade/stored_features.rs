@@ -14,11 +14,11 @@ use quorate_client::{Client, Dialer, ErrorCategory, TlsFiles, TxnError};
 use quorate_etcd::pb::{self, kv_client::KvClient};
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::memcomparable::encode;
+use quorate_proto::version::Feature;
 use quorate_test_support::{
     Cluster, ClusterPermit, ClusterShape, CommandOutput, TestProcess, eventually, isolated,
     program, run_to_exit, until,
 };
-use quorate_wire::version::Feature;
 use serde_json::Value;
 use tempfile::TempDir;
 use tonic::transport::Channel;

@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use quorate_engine::Cf;
+use quorate_proto::wire::command::{Command, StoredLock, Write, stored_lock};
+use quorate_proto::wire::kvrpcpb::{Action, IsolationLevel, ResolveLockRequest};
+use quorate_proto::wire::placement::StoreOrders;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::{RegionId, Tso, memcomparable};
 use quorate_store::core::format::command::Commands;
-use quorate_wire::command::{Command, StoredLock, Write, stored_lock};
-use quorate_wire::kvrpcpb::{Action, IsolationLevel, ResolveLockRequest};
-use quorate_wire::placement::StoreOrders;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::cx::SimContext;
 use super::mutant::Mutant;

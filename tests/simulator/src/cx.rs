@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use quorate_consensus::api::Plane;
+use quorate_proto::wire::kvrpcpb::LockInfo;
+use quorate_proto::wire::peer::Envelope;
+use quorate_proto::wire::placement::change_peers_step::Change;
+use quorate_proto::wire::placement::order::Step;
+use quorate_proto::wire::placement::{ChangePeersStep, RemoveLearner};
 use quorate_proto::{NodeId, PeerId, RegionId, Term};
-use quorate_wire::kvrpcpb::LockInfo;
-use quorate_wire::peer::Envelope;
-use quorate_wire::placement::change_peers_step::Change;
-use quorate_wire::placement::order::Step;
-use quorate_wire::placement::{ChangePeersStep, RemoveLearner};
 use rand::RngExt;
 
 use super::case::Case;

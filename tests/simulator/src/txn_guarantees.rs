@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use quorate_proto::wire::kvrpcpb::{Action, CheckTxnStatusResponse};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_tests::snapshot_isolation::{Outcome, Transaction};
-use quorate_wire::kvrpcpb::{Action, CheckTxnStatusResponse};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 /// Returns whether the Go client takes a status as a rollback of the whole transaction, which it
 /// caches (`TxnStatus.IsRolledBack`).

@@ -11,15 +11,15 @@
 use bytes::Bytes;
 use quorate_placement::core::driver::requests::key_lookup::{EncodingHints, KeyEncoding, Lookup};
 use quorate_placement::core::driver::requests::routes::Previous;
-use quorate_proto::checksum::Checksum;
 use quorate_proto::memcomparable;
 use quorate_proto::region::lower_end;
-use quorate_wire::kvrpcpb::*;
-use quorate_wire::metapb::Region;
-use quorate_wire::pdpb::GetRegionRequest;
-use quorate_wire::route::RouteTag;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::route::RouteTag;
+use quorate_proto::tikv_checksum::Checksum;
+use quorate_proto::wire::kvrpcpb::*;
+use quorate_proto::wire::metapb::Region;
+use quorate_proto::wire::pdpb::GetRegionRequest;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -371,7 +371,7 @@ fn scan_request(
     let KeyRange { start_key, end_key } = range(from, to);
     match kind {
         ClientKind::Transactional => RequestCmd::Scan(Box::new(ScanRequest {
-            context: Some(quorate_wire::transcode(&context).unwrap()),
+            context: Some(quorate_proto::transcode(&context).unwrap()),
             start_key,
             end_key,
             limit: PAGE,

@@ -9,6 +9,9 @@ use quorate_consensus::api::{ApplyTask, CommittedEntry};
 use quorate_consensus::time::Instant;
 use quorate_engine::{Cf, Direction, MemoryEngine, Reader as _};
 use quorate_placement::core::cluster::tree::{RegionStatus, RegionTree, SavedRegion};
+use quorate_proto::wire::command::SplitTo;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::{
     Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Role, StoreId, Term, Tso,
     memcomparable,
@@ -21,9 +24,6 @@ use quorate_store::core::mvcc::{
 };
 use quorate_store::core::request::{ClientRequest, ReadStep, route, to_wire};
 use quorate_store::core::{Applier, ApplyResponse, ReadMode, ReadPath};
-use quorate_wire::command::SplitTo;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use crate::Key;
 

@@ -5,16 +5,14 @@
 //! package is tested without it.
 
 /// The crates that applications compile, each with the manifest lines of its released features.
-const SDK_CRATES: [(&str, &[&str]); 6] = [
+const SDK_CRATES: [(&str, &[&str]); 4] = [
     ("client/python/", &[]),
     (
         "client/",
         &["x509 = []", r#"default = ["tokio-signal"]"#, r#"tokio-signal = ["tokio/signal"]"#],
     ),
     ("common/budgets/", &[]),
-    ("common/range-set/", &[]),
-    ("common/wire/", &[]),
-    ("proto/", &["default = []", "server = []", "x509 = []"]),
+    ("proto/", &[]),
 ];
 
 /// Checks that a manifest of the SDK has exactly the released features, and that a source file of

@@ -50,7 +50,7 @@ const CLIENT_SHELLS: [&str; 16] = [
 ];
 
 /// The modules that may search error messages, because only text reaches them.
-const TEXT_READERS: [&str; 2] = ["common/engine/src/rocks/message.rs", "common/wire/src/reason.rs"];
+const TEXT_READERS: [&str; 2] = ["common/engine/src/rocks/message.rs", "proto/src/reason.rs"];
 
 /// Returns whether a file belongs to a core: deterministic logic without IO.
 pub fn is_core(path: &str) -> bool {

@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_wire::placement::SavedConfiguration;
+use quorate_proto::wire::placement::SavedConfiguration;
 use tokio::sync::Mutex;
 
 use super::{PARTS, excludes_older_releases};

@@ -14,8 +14,10 @@ mod tests;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use prost::Message as _;
 use quorate_client::Client;
-use quorate_wire::placement::{ConfigurationRequest, ConfigurationResponse, SavedConfiguration};
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::placement::{
+    ConfigurationRequest, ConfigurationResponse, SavedConfiguration,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{BackupResult, with_required_role};

@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::{Client, Error, Timestamp};
-use quorate_proto::{StoreId, text::plural};
-use quorate_wire::access::RoleChange;
-use quorate_wire::placement::{
+use quorate_proto::StoreId;
+use quorate_proto::text::plural;
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::access::RoleChange;
+use quorate_proto::wire::placement::{
     CheckRestoreRequest, KeyspaceChange, Quota, QuotaChange, RestoreSettingsRequest,
     SavedConfiguration,
 };
-use quorate_wire::version::{Feature, allows};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use quorate_client::Timestamp;
 use quorate_proto::Tso;
-use quorate_wire::access::{Password, RoleBinding};
-use quorate_wire::placement::{Quota, SavedConfiguration, SavedSetting};
+use quorate_proto::wire::access::{Password, RoleBinding};
+use quorate_proto::wire::placement::{Quota, SavedConfiguration, SavedSetting};
 
 use super::ManifestConfiguration;
 use super::log::{as_of, find};

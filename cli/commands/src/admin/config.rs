@@ -4,11 +4,11 @@ use std::time::Instant;
 
 use futures::{StreamExt as _, stream};
 use quorate_client::{Error, PlacementClient};
+use quorate_proto::phrase::Subject;
 use quorate_proto::store_state;
 use quorate_proto::wire::placement::{
     ChangeConfigRequest, ConfigChange, ConfigEntry, GetConfigRequest, ProcessId,
 };
-use quorate_wire::phrase::Subject;
 use serde_json::json;
 
 use super::common::AdminArgs;

@@ -5,10 +5,9 @@ use std::time::{Duration, Instant};
 use quorate_client::PlacementClient;
 use quorate_placement::core::health::slow_stores::{STORE_FAILING, STORE_SLOW};
 use quorate_placement::core::leader::drains::STORE_DRAINED;
-use quorate_proto::{StoreId, store_state};
-use quorate_wire::placement::DrainStoreRequest;
-use quorate_wire::reason;
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::placement::DrainStoreRequest;
+use quorate_proto::{StoreId, reason, store_state};
 use serde_json::json;
 
 use super::common::AdminArgs;

@@ -6,9 +6,9 @@
 use std::time::{Duration, Instant};
 
 use quorate_client::PlacementClient;
-use quorate_wire::phrase::Subject;
-pub use quorate_wire::placement::Event;
-use quorate_wire::placement::EventsRequest;
+use quorate_proto::phrase::Subject;
+pub use quorate_proto::wire::placement::Event;
+use quorate_proto::wire::placement::EventsRequest;
 use serde_json::{Value, json};
 
 use crate::cluster::find::ConnectArgs;

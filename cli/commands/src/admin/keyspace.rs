@@ -10,11 +10,11 @@ use bytes::Bytes;
 use quorate_client::{Client, KeyRange, PlacementClient};
 use quorate_proto::access::RoleGrant;
 use quorate_proto::key;
+use quorate_proto::keys::TypedKey;
 use quorate_proto::keyspace::{self, MAX_ID};
 use quorate_proto::wire::access::RoleBinding;
 use quorate_proto::wire::placement::keyspace_entry::State;
 use quorate_proto::wire::placement::{KeyspaceChange, KeyspaceEntry};
-use quorate_wire::keys::TypedKey;
 use serde_json::json;
 
 use super::common::AdminArgs;

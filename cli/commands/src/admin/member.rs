@@ -5,9 +5,8 @@ use std::time::SystemTime;
 use quorate_proto::RegionId;
 use quorate_proto::wire::placement::change_member_request::Action;
 use quorate_proto::wire::placement::{
-    ChangeMemberRequest, EventsRequest, MemberLifecycle, MembersRequest,
+    ChangeMemberRequest, Event, EventsRequest, MemberLifecycle, MembersRequest,
 };
-use quorate_wire::placement::Event;
 use serde_json::{Value, json};
 
 use super::common::emit_with_legend;

@@ -1,6 +1,6 @@
 //! `quorate node list|drain|undrain|remove`: manages the processes of `quorate start`.
 
-use quorate_wire::placement::RemoveStoreRequest;
+use quorate_proto::wire::placement::RemoveStoreRequest;
 use serde_json::json;
 
 use super::common::AdminArgs;

@@ -1,12 +1,11 @@
 //! `quorate quota`: size limits for prefixes, keyspaces and etcd's keys.
 
 use quorate_placement::core::replicated::settings::SettingUnit;
-use quorate_proto::KeyRange;
-use quorate_wire::keys::Scope;
-use quorate_wire::placement::{Quota, QuotaChange, QuotaKeys, QuotaUsage};
-use quorate_wire::quota::{self, Measure};
-use quorate_wire::reason;
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::keys::Scope;
+use quorate_proto::quota::{self, Measure};
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::placement::{Quota, QuotaChange, QuotaKeys, QuotaUsage};
+use quorate_proto::{KeyRange, reason};
 use serde_json::json;
 
 use super::common::AdminArgs;

@@ -8,8 +8,8 @@ use quorate_client::PlacementClient;
 use quorate_placement::core::cluster::rule::Rule;
 use quorate_placement::core::replicated::settings::{BadSetting, CLUSTER_VERSION_NAME, RULES};
 use quorate_proto::KeyRange;
+use quorate_proto::keys::ETCD_PREFIX;
 use quorate_proto::wire::placement::Setting;
-use quorate_wire::keys::ETCD_PREFIX;
 use serde_json::json;
 
 use super::common::AdminArgs;

@@ -7,11 +7,10 @@ use quorate_backup::clock::ClockLead;
 use quorate_client::{Client, ClientOptions, PlacementClient};
 use quorate_etcd::core::epoch;
 use quorate_placement::core::health::clocks::TOLERANCE_MS;
-use quorate_proto::wire::placement::{CollectionStatus, MemberStatus, ProcessBuild};
+use quorate_proto::phrase::Subject;
+use quorate_proto::wire::placement::{CollectionStatus, MemberStatus, NodeStatus, ProcessBuild};
 use quorate_proto::{StoreId, store_state};
 use quorate_server::build_info;
-use quorate_wire::phrase::Subject;
-use quorate_wire::placement::NodeStatus;
 use serde_json::{Value, json};
 
 use super::recover::{connect, with_recovery_hint};
@@ -406,8 +405,7 @@ fn members(members: &[MemberStatus]) -> Table {
 
 #[cfg(test)]
 mod tests {
-    use quorate_proto::wire::placement::StatusResponse;
-    use quorate_wire::placement::ResilienceResponse;
+    use quorate_proto::wire::placement::{ResilienceResponse, StatusResponse};
 
     use super::*;
 

@@ -9,7 +9,7 @@ use quorate_backup::restore::{ReplayedLog, RestoreJob, RestoreOptions, RestoredB
 use quorate_backup::restore_point::{RestorePoint, TimeForm};
 use quorate_client::{Client, ClientOptions, Timestamp};
 use quorate_proto::Tso;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
 use serde_json::json;
 
 use super::repository::RepositoryArgs;

@@ -4,7 +4,7 @@ use quorate_client::{Client, ErrorCategory};
 use quorate_etcd::core::layout;
 use quorate_proto::KeyRange;
 use quorate_proto::access::{ANONYMOUS, AccessRules, Permissions, Principal};
-use quorate_wire::keys::ETCD_GRANT_PREFIX;
+use quorate_proto::keys::ETCD_GRANT_PREFIX;
 
 use crate::exit::{CliFailure, CliResult};
 

@@ -4,7 +4,7 @@ use quorate_client::Client;
 use quorate_etcd::core::epoch::{self, ResetOptions};
 use quorate_etcd::core::error::Error;
 use quorate_etcd::core::revision::Spacing;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
 use serde_json::json;
 
 use crate::backup;

@@ -23,11 +23,9 @@ use quorate_placement::core::health::slow_stores::{STORE_FAILING, STORE_SLOW};
 use quorate_placement::core::leader::SILENT;
 use quorate_placement::core::leader::availability::{STORE_SILENT, quorum_advice};
 use quorate_placement::core::leader::drains::STORE_DRAINED;
-use quorate_proto::StoreId;
-use quorate_proto::store_state;
 use quorate_proto::wire::metapb;
-use quorate_proto::wire::placement::{Condition, MemberStatus, StoreStatus};
-use quorate_wire::placement::SaturatedStore;
+use quorate_proto::wire::placement::{Condition, MemberStatus, SaturatedStore, StoreStatus};
+use quorate_proto::{StoreId, store_state};
 
 use self::report::ClusterReport;
 use crate::exit::Code;
@@ -404,8 +402,7 @@ pub(crate) fn used_percent(store: &StoreStatus) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use quorate_proto::wire::metapb::Store;
-    use quorate_proto::wire::placement::{StatusResponse, StoreReport};
-    use quorate_wire::placement::ResilienceResponse;
+    use quorate_proto::wire::placement::{ResilienceResponse, StatusResponse, StoreReport};
 
     use super::*;
 

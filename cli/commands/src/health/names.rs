@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 use quorate_placement::core::cluster::labels::ZONE_LABEL;
 use quorate_placement::core::leader::SILENT;
 use quorate_placement::core::leader::availability::STORE_SILENT;
-use quorate_proto::wire::placement::{MemberStatus, StoreStatus};
+use quorate_proto::wire::placement::{MemberStatus, NodeStatus, StoreStatus};
 use quorate_proto::{StoreId, store_state};
-use quorate_wire::placement::NodeStatus;
 
 use super::report::ClusterReport;
 use super::store_id;

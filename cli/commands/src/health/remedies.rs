@@ -7,10 +7,10 @@ use std::time::Duration;
 use quorate_advice::{self as advice, Advice};
 use quorate_consensus::host::conditions::ConditionKind;
 use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
+use quorate_proto::phrase::Subject;
+use quorate_proto::wire::placement::store_outlook::Removal;
 use quorate_proto::wire::placement::{MemberStatus, StoreStatus};
 use quorate_proto::{NodeId, StoreId, store_state};
-use quorate_wire::phrase::Subject;
-use quorate_wire::placement::store_outlook::Removal;
 
 use super::names::zone;
 use super::report::ClusterReport;

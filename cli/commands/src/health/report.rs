@@ -7,12 +7,11 @@ use quorate_placement::core::cluster::stores::SILENT_AFTER;
 use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
 use quorate_placement::core::leader::SILENT;
 use quorate_placement::core::leader::availability::STORE_SILENT;
-use quorate_proto::wire::placement::{MemberStatus, StatusResponse, StoreStatus};
-use quorate_proto::{StoreId, store_state};
-use quorate_wire::placement::QuotaUsage;
-use quorate_wire::placement::{
-    BrokenLink, NodeStatus, ResilienceResponse, RuleWarning, StoreOutlook,
+use quorate_proto::wire::placement::{
+    BrokenLink, MemberStatus, NodeStatus, QuotaUsage, ResilienceResponse, RuleWarning,
+    StatusResponse, StoreOutlook, StoreStatus,
 };
+use quorate_proto::{StoreId, store_state};
 
 use crate::names::{Intent, Names};
 use crate::output;
@@ -38,11 +37,12 @@ impl ClusterReport {
     pub async fn fetch(placement: &PlacementClient) -> Result<Self, Error> {
         match placement.full_resilience().await {
             Ok(mut resilience) => {
-                let status = quorate_wire::transcode(&resilience.status.take().unwrap_or_default())
-                    .map_err(|error| Error::Refused {
-                        operation: "status",
-                        reason: error.to_string(),
-                    })?;
+                let status =
+                    quorate_proto::transcode(&resilience.status.take().unwrap_or_default())
+                        .map_err(|error| Error::Refused {
+                            operation: "status",
+                            reason: error.to_string(),
+                        })?;
                 Ok(Self::new(status, Some(resilience)))
             }
             // An older leader lacks this RPC. Any other rejection recurs in the fallback call.

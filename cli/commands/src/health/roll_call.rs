@@ -6,11 +6,11 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quorate_advice::node_name;
 use quorate_client::Dialer;
+use quorate_proto::metadata::KNOWN_MEMBERS;
 use quorate_proto::wire::pdpb::pd_client::PdClient;
 use quorate_proto::wire::pdpb::{GetMembersRequest, Member};
-use quorate_wire::metadata::KNOWN_MEMBERS;
-use quorate_wire::placement::ResilienceRequest;
-use quorate_wire::placement::resilience_client::ResilienceClient;
+use quorate_proto::wire::placement::ResilienceRequest;
+use quorate_proto::wire::placement::resilience_client::ResilienceClient;
 use tokio::time::{Instant, timeout_at};
 
 use crate::names::without_scheme;

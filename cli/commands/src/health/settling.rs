@@ -105,7 +105,7 @@ impl SettlementWatcher {
 
 impl ClusterReport {
     /// Returns whether placement has settled, or `None` if its leader runs an older release.
-    pub(crate) fn settling(&self) -> Option<&quorate_wire::placement::Settling> {
+    pub(crate) fn settling(&self) -> Option<&quorate_proto::wire::placement::Settling> {
         self.resilience.as_ref()?.settling.as_ref()
     }
 }

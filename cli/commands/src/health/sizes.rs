@@ -1,11 +1,10 @@
 //! The size of the cluster's data, and the warnings about limits: quotas, revisions, and regions
 //! that cannot split.
 
-use quorate_proto::RegionId;
+use quorate_proto::keys::TypedKey;
 use quorate_proto::limits::MAX_KEY_BYTES;
-use quorate_wire::keys::TypedKey;
-use quorate_wire::placement::{DataSize, QuotaUsage, UnsplittableRegion};
-use quorate_wire::quota;
+use quorate_proto::wire::placement::{DataSize, QuotaUsage, UnsplittableRegion};
+use quorate_proto::{RegionId, quota};
 
 use super::report::ClusterReport;
 use crate::output;

@@ -11,10 +11,9 @@ use quorate_client::{Error, PlacementClient};
 use quorate_placement::core::cluster::nodes::Seat;
 use quorate_placement::core::health::holes::KEYS_WITHOUT_REGION;
 use quorate_placement::core::health::links;
-use quorate_proto::store_state;
+use quorate_proto::phrase::Subject;
 use quorate_proto::wire::placement::{MemberStatus, NeededStore, StoreStatus};
-use quorate_proto::{NodeId, RegionId, StoreId};
-use quorate_wire::phrase::Subject;
+use quorate_proto::{NodeId, RegionId, StoreId, store_state};
 
 use super::report::ClusterReport;
 use crate::exit::CliResult;
@@ -222,8 +221,7 @@ async fn check_with_older_leader(
 #[cfg(test)]
 mod tests {
     use quorate_proto::wire::metapb::Store;
-    use quorate_proto::wire::placement::StatusResponse;
-    use quorate_wire::placement::ResilienceResponse;
+    use quorate_proto::wire::placement::{ResilienceResponse, StatusResponse};
 
     use super::*;
 

@@ -1,9 +1,10 @@
 //! What `status` and `may-stop` say about a cluster of nodes.
 
 use quorate_proto::wire::metapb::{Store, StoreLabel};
-use quorate_proto::wire::placement::{MemberStatus, StatusResponse, StoreStatus};
-use quorate_wire::placement::store_outlook::Removal;
-use quorate_wire::placement::{NodeStatus, ResilienceResponse, StoreOutlook};
+use quorate_proto::wire::placement::store_outlook::Removal;
+use quorate_proto::wire::placement::{
+    MemberStatus, NodeStatus, ResilienceResponse, StatusResponse, StoreOutlook, StoreStatus,
+};
 
 use crate::health::report::ClusterReport;
 use crate::health::stop::{StopSafety, process_safety};

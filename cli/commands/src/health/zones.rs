@@ -8,11 +8,10 @@ use quorate_advice::{self as advice, Advice};
 use quorate_client::PlacementClient;
 use quorate_placement::core::cluster::labels::{ZONE_LABEL, is_label_name};
 use quorate_placement::core::cluster::nodes::MIN_REDUNDANT_NODES;
-use quorate_proto::wire::placement::StoreStatus;
+use quorate_proto::wire::placement::zone_risk::Cause;
+use quorate_proto::wire::placement::zone_tolerance::Obstacle;
+use quorate_proto::wire::placement::{StoreStatus, ZoneRisk, ZoneTolerance};
 use quorate_proto::{StoreId, store_state};
-use quorate_wire::placement::zone_risk::Cause;
-use quorate_wire::placement::zone_tolerance::Obstacle;
-use quorate_wire::placement::{ZoneRisk, ZoneTolerance};
 
 use super::names::zone;
 use super::remedies::{add, unit};

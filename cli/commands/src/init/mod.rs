@@ -10,8 +10,8 @@ use std::error::Error as _;
 use std::time::Duration;
 
 use quorate_client::{Dialer, PlacementClient, PlacementOptions};
-use quorate_wire::placement::node_init_client::NodeInitClient;
-use quorate_wire::placement::{InitRequest, InitResponse};
+use quorate_proto::wire::placement::node_init_client::NodeInitClient;
+use quorate_proto::wire::placement::{InitRequest, InitResponse};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Status};

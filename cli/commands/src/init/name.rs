@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 use futures::future::join_all;
 use quorate_client::Dialer;
-use quorate_wire::placement::{InitRequest, InitResponse};
+use quorate_proto::wire::placement::{InitRequest, InitResponse};
 use tokio::time::timeout;
 use tonic::{Code, Status};
 

@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_client::Client;
-use quorate_wire::keys::KeyKind;
+use quorate_proto::keys::KeyKind;
 
 use super::other_kinds::HINT_TIMEOUT;
 

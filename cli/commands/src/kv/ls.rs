@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use quorate_client::{Client, ReadOptions};
 use quorate_proto::KeyRange;
-use quorate_wire::keys::KeyKind;
+use quorate_proto::keys::KeyKind;
 use serde_json::json;
 
 use super::kind::KvKind;

@@ -45,7 +45,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_client::{Client, ReadOptions, Timestamp, Transaction, Ttl};
 use quorate_proto::key;
-use quorate_wire::keys::KeyKind;
+use quorate_proto::keys::KeyKind;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_client::{Client, ClientOptions, PlacementClient, TxnResult};
+use quorate_proto::keys::{ETCD_DATA_PREFIX, ETCD_GRANT_PREFIX, KeyKind};
 use quorate_proto::{KeyRange, key};
-use quorate_wire::keys::{ETCD_DATA_PREFIX, ETCD_GRANT_PREFIX, KeyKind};
 
 use super::etcd_keys;
 use super::kind::KvKind;

@@ -6,8 +6,8 @@
 
 use bytes::Bytes;
 use quorate_client::{Client, OperationStatus};
+use quorate_proto::keys::KeyKind;
 use quorate_proto::{KeyRange, key};
-use quorate_wire::keys::KeyKind;
 use tokio::time::{Instant, timeout_at};
 
 use super::kind::{KindArgs, KvKind};

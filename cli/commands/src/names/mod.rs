@@ -9,12 +9,11 @@ mod resolve;
 #[cfg(test)]
 mod tests;
 
-use quorate_proto::wire::placement::{MemberStatus, StatusResponse};
+use quorate_proto::identity::DEFAULT_NODE_PORT;
+use quorate_proto::phrase::Subject;
+use quorate_proto::wire::placement::{MemberStatus, NodeStatus, StatusResponse};
 use quorate_proto::{NodeId, StoreId, store_state};
 use quorate_server::listen;
-use quorate_wire::identity::DEFAULT_NODE_PORT;
-use quorate_wire::phrase::Subject;
-use quorate_wire::placement::NodeStatus;
 
 pub use self::render::subjects_of;
 pub use self::resolve::Intent;

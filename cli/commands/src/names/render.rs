@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use quorate_advice::node_name;
 use quorate_proto::NodeId;
-use quorate_wire::phrase::Subject;
-use quorate_wire::placement::Mention;
+use quorate_proto::phrase::Subject;
+use quorate_proto::wire::placement::Mention;
 
 use super::resolve::{Intent, is_id, is_member_name, member_id, store_id};
 use super::{Names, Presence, Process};

@@ -3,8 +3,8 @@
 //! An id means its process. An address means the process that runs there, or ran there last. A host
 //! means its node on the default port, or else its only process.
 
+use quorate_proto::phrase::Subject;
 use quorate_proto::{NodeId, StoreId};
-use quorate_wire::phrase::Subject;
 
 use super::{Names, Presence, Process, node_address, store_address};
 use crate::exit::{CliFailure, CliResult};

@@ -1,9 +1,8 @@
 //! What names mean, and that printed names mean what they were printed for.
 
+use quorate_proto::phrase;
 use quorate_proto::wire::metapb::Store;
-use quorate_proto::wire::placement::StoreStatus;
-use quorate_wire::phrase;
-use quorate_wire::placement::Mention;
+use quorate_proto::wire::placement::{Mention, StoreStatus};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;

@@ -16,9 +16,9 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{Duration, SystemTime};
 
 use quorate_proto::key;
+pub use quorate_proto::phrase::size as bytes;
 pub use quorate_proto::text::plural;
 use quorate_proto::text::printable;
-pub use quorate_wire::phrase::size as bytes;
 use serde_json::{Map, Value};
 use tracing::Level;
 use unicode_width::UnicodeWidthStr as _;

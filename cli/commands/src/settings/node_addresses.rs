@@ -5,9 +5,9 @@
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddrV6};
 
+use quorate_proto::identity::DEFAULT_NODE_PORT as DEFAULT_PORT;
 use quorate_server::listen;
 use quorate_store::StoreConfig;
-use quorate_wire::identity::DEFAULT_NODE_PORT as DEFAULT_PORT;
 
 use super::etcd::{self, EtcdSection};
 

@@ -18,12 +18,11 @@ use quorate_commands::names::Intent;
 use quorate_commands::output::{self, Format};
 use quorate_placement::core::cluster::heat::{COLUMNS, HeatPeriod, KEY_BYTES, TrafficMetric};
 use quorate_proto::access::AccessRole;
+use quorate_proto::keys::{KeyKind, TypedKey};
 use quorate_proto::wire::placement::list_regions_request::Order;
-use quorate_proto::wire::placement::{EventsRequest, ListRegionsRequest};
+use quorate_proto::wire::placement::{EventsRequest, ListRegionsRequest, ListedRegion};
 use quorate_proto::{KeyRange, Region, RegionId, StoreId, key, limits};
 use quorate_server::listen::Caller;
-use quorate_wire::keys::{KeyKind, TypedKey};
-use quorate_wire::placement::ListedRegion;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -13,9 +13,9 @@ use quorate_client::connection::link::{Connector, Link};
 use quorate_placement::core::cluster::performance::{
     INTERVAL_MS, PerformanceHistory, PerformancePoint, SampleRound,
 };
+use quorate_proto::wire::placement::performance_client::PerformanceClient;
 use quorate_proto::wire::placement::{PerformanceRequest, PerformanceSample, StatusResponse};
 use quorate_proto::{StoreId, store_state};
-use quorate_wire::placement::performance_client::PerformanceClient;
 use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior};
 

@@ -16,8 +16,7 @@ use quorate_commands::names::{Names, subjects_of};
 use quorate_commands::output::Format;
 use quorate_placement::core::cluster::heat::{HeatHistory, WINDOW_MS};
 use quorate_placement::core::replicated::command::PlacementMember;
-use quorate_proto::wire::placement::{EventsRequest, StatusResponse};
-use quorate_wire::placement::Event;
+use quorate_proto::wire::placement::{Event, EventsRequest, StatusResponse};
 use serde_json::{Value, json};
 
 use super::backups::BackupStreams;

@@ -11,8 +11,8 @@ use quorate_commands::settings::node_addresses::{NodeAddresses, is_on_loopback};
 use quorate_placement::core::driver::node_start::{
     JoinVerdict, Locality, judge_join, stranded_member,
 };
+use quorate_proto::wire::placement::ReachRequest;
 use quorate_server::listen;
-use quorate_wire::placement::ReachRequest;
 use tokio::net::TcpStream;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep, timeout};

@@ -6,8 +6,8 @@ use quorate_client::PlacementClient;
 use quorate_commands::settings::dynamic::RunningSettings;
 use quorate_commands::settings::node_addresses::NodeAddresses;
 use quorate_placement::PlacementConfig;
+use quorate_proto::wire::placement::NodeOrders;
 use quorate_store::StoreLink;
-use quorate_wire::placement::NodeOrders;
 use tokio::sync::watch;
 
 use super::directory::NodeDir;

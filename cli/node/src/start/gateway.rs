@@ -19,6 +19,9 @@ use quorate_placement::core::replicated::command::PlacementMember;
 use quorate_placement::pd_http;
 use quorate_proto::access::Principal;
 use quorate_proto::forwarding::{FORWARD_TO, FORWARDED};
+use quorate_proto::identity::Recipient;
+use quorate_proto::metadata::KNOWN_MEMBERS;
+use quorate_proto::wire::placement::node_init_server::NodeInitServer;
 use quorate_proto::{NodeId, Role};
 use quorate_server::forward::{Forwarding, ForwardingPolicy, Upstream, Upstreams};
 use quorate_server::identity::check_recipient;
@@ -26,9 +29,6 @@ use quorate_server::listen::{self, Caller, Incoming, ListenerLimits};
 use quorate_server::metrics::Exposition;
 use quorate_server::security::{Authorized, authorize_page};
 use quorate_server::status::{ProcessHealth, StatusPages, serve_pages};
-use quorate_wire::identity::Recipient;
-use quorate_wire::metadata::KNOWN_MEMBERS;
-use quorate_wire::placement::node_init_server::NodeInitServer;
 use serde_json::{Value, json};
 use tonic::Status;
 use tonic::body::Body;
@@ -215,7 +215,7 @@ impl Service<Request<Body>> for Dispatcher {
             let (gateway, uri) = (Arc::clone(&self.gateway), request.uri().clone());
             let status = async move {
                 let status = gateway.placement()?.status().await.map_err(|it| it.to_string())?;
-                quorate_wire::transcode(&status).map_err(|error| error.to_string())
+                quorate_proto::transcode(&status).map_err(|error| error.to_string())
             };
             return Box::pin(async move { Ok(pd_http::page(&caller, &uri, status).await) });
         }

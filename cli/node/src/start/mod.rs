@@ -27,9 +27,9 @@ use quorate_commands::settings::node::{StoreSettings, saved_text};
 use quorate_commands::settings::node_addresses::NodeAddresses;
 use quorate_commands::settings::{EtcdConfig, NodeConfig, Protection, Settings as _};
 use quorate_placement::PlacementConfig;
+use quorate_proto::reason::{self, Cause};
 use quorate_server::listen;
 use quorate_store::{StoreConfig, StoreError, StoreLink};
-use quorate_wire::reason::{self, Cause};
 use tokio::sync::{oneshot, watch};
 
 use self::context::NodeContext;

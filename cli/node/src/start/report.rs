@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_commands::output;
-use quorate_wire::placement::NodeReport;
+use quorate_proto::wire::placement::NodeReport;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 

@@ -9,8 +9,8 @@ use quorate_client::PlacementClient;
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::health::settling::{Settlement, SettlementWatcher};
 use quorate_commands::output;
+use quorate_proto::keys::KeyKind;
 use quorate_proto::wire::placement::SplitRegionRequest;
-use quorate_wire::keys::KeyKind;
 
 use super::keys::{BenchKeys, KeyGenerator};
 use super::target::{BenchTarget, System};

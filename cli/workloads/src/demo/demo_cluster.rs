@@ -21,9 +21,9 @@ use quorate_commands::kv::KvKind;
 use quorate_commands::kv::import::{self, ImportOptions};
 use quorate_commands::output;
 use quorate_commands::screen::{self, Screen};
+use quorate_proto::keys::KeyKind;
 use quorate_proto::wire::placement::{SplitRegionRequest, StatusResponse};
 use quorate_proto::{StoreId, store_state};
-use quorate_wire::keys::KeyKind;
 
 use super::records::Records;
 use super::spread::{Spread, data_regions};

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_proto::RegionId;
-use quorate_wire::keys;
+use quorate_proto::{RegionId, keys};
 
 /// An observed split.
 #[derive(Clone, Debug, PartialEq, Eq)]

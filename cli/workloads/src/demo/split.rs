@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::kv::KindArgs;
 use quorate_commands::output;
-use quorate_wire::keys;
+use quorate_proto::keys;
 
 use super::demo_cluster::{ClusterShape, DemoCluster};
 use super::lineage::Lineage;

@@ -28,12 +28,11 @@ use futures::{
     stream::FuturesUnordered,
 };
 use http_body_util::BodyExt as _;
-use quorate_proto::{
-    forwarding::{FORWARD_TO, FORWARDED, PADDING},
-    tls::{Dialer, LinkActivity},
-    wire::health::{HealthCheckRequest, health_client::HealthClient},
-};
-use quorate_wire::identity::{MISDIRECTED, Recipient};
+use quorate_proto::forwarding::{FORWARD_TO, FORWARDED, PADDING};
+use quorate_proto::identity::{MISDIRECTED, Recipient};
+use quorate_proto::tls::{Dialer, LinkActivity};
+use quorate_proto::wire::health::HealthCheckRequest;
+use quorate_proto::wire::health::health_client::HealthClient;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout, timeout_at},

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use quorate_proto::KeyRange;
-use quorate_wire::checksum::Checksum;
+use quorate_proto::checksum::Checksum;
 
 use super::{Fake, FakeState, FakeWatch};
 use crate::{

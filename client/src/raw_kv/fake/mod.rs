@@ -18,7 +18,7 @@ use std::{
 use futures::{Stream, task::AtomicWaker};
 use parking_lot::Mutex;
 use quorate_proto::KeyRange;
-use quorate_wire::raw::{Bookmark, Cursor};
+use quorate_proto::wire::raw::{Bookmark, Cursor};
 
 use self::state::FakeState;
 use super::WatchStream;

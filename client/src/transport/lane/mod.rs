@@ -24,13 +24,13 @@ use std::{
 
 use futures::{future::BoxFuture, task::AtomicWaker};
 use parking_lot::Mutex;
-use quorate_proto::{StoreId, limits::BACKGROUND_PERCENT};
-use quorate_wire::tikvpb::{
-    BatchCommandsResponse,
-    batch_commands_request::{Request, request::Cmd as RequestCmd},
-    batch_commands_response::response::Cmd as ResponseCmd,
-    tikv_client::TikvClient,
-};
+use quorate_proto::StoreId;
+use quorate_proto::limits::BACKGROUND_PERCENT;
+use quorate_proto::wire::tikvpb::BatchCommandsResponse;
+use quorate_proto::wire::tikvpb::batch_commands_request::Request;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::tikvpb::tikv_client::TikvClient;
 use tokio::{
     sync::{Notify, oneshot},
     time::{MissedTickBehavior, interval, timeout_at},
@@ -496,7 +496,7 @@ async fn open(
     }
     match client.batch_commands(requests).await {
         Ok(response) => {
-            let uptime = response.metadata().get(quorate_wire::identity::UPTIME_HEADER);
+            let uptime = response.metadata().get(quorate_proto::identity::UPTIME_HEADER);
             let uptime_ms = uptime.and_then(|value| value.to_str().ok()?.parse().ok());
             directory.record_uptime(Duration::from_millis(uptime_ms.unwrap_or(0)));
             Ok(Some((link, response.into_inner())))

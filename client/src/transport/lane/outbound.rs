@@ -9,7 +9,8 @@ use std::{
 };
 
 use futures::Stream;
-use quorate_wire::tikvpb::{BatchCommandsRequest, batch_commands_request::Request};
+use quorate_proto::wire::tikvpb::BatchCommandsRequest;
+use quorate_proto::wire::tikvpb::batch_commands_request::Request;
 
 use super::{AttemptDeadline, Lane};
 use crate::transport::command::set_timeout;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_engine::WriteBatch;
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
-use quorate_wire::peer::Envelope;
 use thiserror::Error;
 
 use crate::members::{GroupMember, MembersRefusal, Reconfigured};

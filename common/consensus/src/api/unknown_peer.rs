@@ -1,7 +1,7 @@
 //! Messages for peers that are not hosted here, and notices about merged groups.
 
+use quorate_proto::wire::metapb;
 use quorate_proto::{NodeId, PeerId, RegionId};
-use quorate_wire::metapb;
 
 /// A message arrived for a peer that this node does not host.
 ///

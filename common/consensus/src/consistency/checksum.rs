@@ -3,8 +3,8 @@
 use std::ops::ControlFlow;
 
 use quorate_engine::{Cf, EngineError};
-use quorate_proto::checksum::crc64;
-use quorate_wire::consistency::StateChecksum;
+use quorate_proto::tikv_checksum::crc64;
+use quorate_proto::wire::consistency::StateChecksum;
 
 use crate::snapshot::SnapshotSource;
 

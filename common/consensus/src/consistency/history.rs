@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_proto::RegionId;
-use quorate_wire::placement::Condition;
+use quorate_proto::wire::placement::Condition;
 
 use super::ConsistencyVerdict;
 

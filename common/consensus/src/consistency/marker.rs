@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_engine::EngineError;
+use quorate_proto::wire::consistency::CheckMarker;
 use quorate_proto::{LogIndex, RegionId};
-use quorate_wire::consistency::CheckMarker;
 
 use crate::api::ApplyTask;
 use crate::worker::ApplyOutcome;

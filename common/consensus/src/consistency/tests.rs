@@ -6,9 +6,9 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_engine::{Cf, Engine, MemoryEngine, WriteBatch};
+use quorate_proto::wire::command::Command;
+use quorate_proto::wire::consistency::{CheckReport, StateChecksum};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term, memcomparable};
-use quorate_wire::command::Command;
-use quorate_wire::consistency::{CheckReport, StateChecksum};
 
 use super::*;
 use crate::api::{ApplyTask, CommittedEntry};
@@ -75,7 +75,7 @@ fn only_a_minority_is_ever_rebuilt() {
 fn disputed_keys_follow_no_majority_and_a_repair_overwrites_only_what_was_saved() {
     let rebuilt = |replicas, saved: &[u64]| {
         let mut report = CheckReport { is_disputed: true, ..report(replicas) };
-        let repair = quorate_wire::consistency::RepairRequest {
+        let repair = quorate_proto::wire::consistency::RepairRequest {
             region_id: 7,
             source_peer_id: 1,
             saved_peer_ids: saved.to_vec(),

@@ -1,7 +1,7 @@
 //! Derives the result of a consistency check from the replicas' checksums.
 
 use quorate_proto::PeerId;
-use quorate_wire::consistency::{CheckReport, CheckedReplica, RepairRequest, StateChecksum};
+use quorate_proto::wire::consistency::{CheckReport, CheckedReplica, RepairRequest, StateChecksum};
 
 use crate::members::GroupMember;
 

@@ -10,8 +10,8 @@
 
 use raft::{CAMPAIGN_TRANSFER, StateRole};
 
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, NodeId, PeerId, Role, Term};
-use quorate_wire::peer::Envelope;
 
 use super::{GroupContext, RaftGroup, message};
 use crate::api::{Effects, LeaderChange, RaftRefusal, Reply};

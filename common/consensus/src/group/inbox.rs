@@ -5,7 +5,7 @@
 //! logged and dropped, and the process continues.
 
 use quorate_proto::PeerId;
-use quorate_wire::peer::Envelope;
+use quorate_proto::wire::peer::Envelope;
 use raft::Raft;
 use raft::eraftpb::{Message, MessageType};
 

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_engine::WriteBatch;
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, PeerId, Term};
-use quorate_wire::peer::Envelope;
 use raft::eraftpb::Message;
 use raft::prelude::Ready;
 use raft::{ProgressState, Storage};

@@ -15,8 +15,8 @@
 
 use std::time::Duration;
 
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, PeerId, RegionId};
-use quorate_wire::peer::Envelope;
 
 use super::message::{HIBERNATE_ACK, WAKE};
 use super::{GroupContext, RaftGroup, message};

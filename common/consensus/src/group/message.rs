@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use quorate_proto::wire::peer::{self, Envelope};
 use quorate_proto::{PeerId, RegionId};
-use quorate_wire::peer::{self, Envelope};
 use raft::eraftpb::{ConfState, Entry, Message, MessageType, Snapshot};
 
 use super::install::StagedSnapshot;

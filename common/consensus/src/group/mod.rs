@@ -66,9 +66,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_engine::{Engine, EngineError};
+use quorate_proto::wire::metapb;
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
-use quorate_wire::metapb;
-use quorate_wire::peer::Envelope;
 use raft::{RawNode, StateRole};
 
 use crate::api::{

@@ -13,7 +13,7 @@
 
 use std::collections::VecDeque;
 
-use quorate_wire::peer::Envelope;
+use quorate_proto::wire::peer::Envelope;
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 

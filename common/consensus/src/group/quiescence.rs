@@ -14,8 +14,8 @@
 
 use std::collections::BTreeSet;
 
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{PeerId, Role};
-use quorate_wire::peer::Envelope;
 
 use super::message::{self, HIBERNATE, HIBERNATE_ACK};
 use super::{GroupContext, RaftGroup};

@@ -1,8 +1,8 @@
 //! Steps queued proposals and reads into raft-rs, and turns its `Ready` into effects.
 
 use quorate_engine::WriteBatch;
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, Term};
-use quorate_wire::peer::Envelope;
 use raft::Error;
 use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType};
 use raft::prelude::Ready;

@@ -22,8 +22,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{PeerId, RegionId};
-use quorate_wire::peer::Envelope;
 use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_INDEX, ProgressState};
 

@@ -30,8 +30,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{PeerId, Role};
-use quorate_wire::peer::Envelope;
 use raft::{Progress, ProgressState, StateRole};
 
 use super::message::{self, HIBERNATE_ACK, WAKE};

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use quorate_engine::Space;
 use quorate_proto::NodeId;
-use quorate_wire::placement::incident::Level;
-use quorate_wire::placement::{Condition, Incident};
+use quorate_proto::wire::placement::incident::Level;
+use quorate_proto::wire::placement::{Condition, Incident};
 
 use crate::time::Instant;
 

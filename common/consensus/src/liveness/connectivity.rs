@@ -30,8 +30,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_proto::NodeId;
-use quorate_wire::peer::{Beat, LinkReport};
-use quorate_wire::placement::LateHeartbeats;
+use quorate_proto::wire::peer::{Beat, LinkReport};
+use quorate_proto::wire::placement::LateHeartbeats;
 
 use crate::host::conditions::{DiskLevel, FULL_DISK_EXPIRY};
 use crate::members::{GroupMember, has_majority};

@@ -44,8 +44,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::NodeId;
-use quorate_wire::peer::{Beat, Vouch};
-use quorate_wire::placement::LateHeartbeats;
+use quorate_proto::wire::peer::{Beat, Vouch};
+use quorate_proto::wire::placement::LateHeartbeats;
 
 use crate::options::RaftOptions;
 use crate::time::Instant;

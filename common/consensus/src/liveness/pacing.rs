@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_proto::NodeId;
-use quorate_wire::peer::{Beat, Pace, PaceStage};
+use quorate_proto::wire::peer::{Beat, Pace, PaceStage};
 
 use super::connectivity::LinkMonitor;
 use super::support::StoreSupport;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use quorate_engine::WriteDebt;
 use quorate_proto::NodeId;
-use quorate_wire::peer::Beat;
+use quorate_proto::wire::peer::Beat;
 
 use crate::time::Instant;
 

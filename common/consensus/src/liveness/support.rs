@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_proto::NodeId;
-use quorate_wire::peer::{Beat, SupportEcho};
+use quorate_proto::wire::peer::{Beat, SupportEcho};
 
 use crate::options::LeaseTiming;
 use crate::time::Instant;

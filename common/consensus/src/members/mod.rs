@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 
+use quorate_proto::wire::peer::ConfState;
 use quorate_proto::{NodeId, PeerId, RegionId, Role};
-use quorate_wire::peer::ConfState;
 use thiserror::Error;
 
 /// Maximum number of voters in a group.

@@ -2,8 +2,8 @@
 
 use std::collections::btree_map::Entry;
 
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, PeerId, RegionId};
-use quorate_wire::peer::Envelope;
 
 use super::{MultiRaft, context, touch};
 use crate::api::{NewGroup, OutgoingMessage, Plane, UnknownPeer};

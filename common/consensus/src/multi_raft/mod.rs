@@ -18,8 +18,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use quorate_engine::{Engine, EngineError, WriteBatch};
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
-use quorate_wire::peer::Envelope;
 use raft::eraftpb::MessageType;
 use rustc_hash::FxBuildHasher;
 

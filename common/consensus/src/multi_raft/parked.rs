@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, RegionId};
-use quorate_wire::peer::Envelope;
 
 use crate::group::staged_file;
 use crate::time::Instant;

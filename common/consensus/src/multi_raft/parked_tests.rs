@@ -1,6 +1,6 @@
 //! Tests the buffer of messages for groups that are not hosted.
 
-use quorate_wire::peer::{Entry, SnapshotMeta};
+use quorate_proto::wire::peer::{Entry, SnapshotMeta};
 
 use super::*;
 

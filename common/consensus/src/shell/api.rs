@@ -2,8 +2,8 @@
 
 use quorate_engine::{EngineError, Reader};
 use quorate_proto::tls::Dialer;
+use quorate_proto::wire::peer::{Envelope, Whereabouts};
 use quorate_proto::{KeyRange, NodeId, RegionId};
-use quorate_wire::peer::{Envelope, Whereabouts};
 
 use super::RecentSyncs;
 use crate::api::{LeaderChange, OutgoingMessage, Reply, UnknownPeer};

@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_wire::peer::{Entry, Frame, SnapshotChunk};
+use quorate_proto::wire::peer::{Entry, Frame, SnapshotChunk};
 
 use super::NodeCounters;
 use super::outbox::MAX_ACCEPTED_FRAME_BYTES;

@@ -1,7 +1,7 @@
 //! What is compressed, and what a receiver rejects.
 
 use prost::Message as _;
-use quorate_wire::peer::Envelope;
+use quorate_proto::wire::peer::Envelope;
 
 use super::*;
 

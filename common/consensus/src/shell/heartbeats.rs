@@ -5,8 +5,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use quorate_engine::EngineError;
 use quorate_proto::NodeId;
-use quorate_wire::peer::Beat;
-use quorate_wire::placement::LateHeartbeats;
+use quorate_proto::wire::peer::Beat;
+use quorate_proto::wire::placement::LateHeartbeats;
 use tokio::sync::{Notify, watch};
 
 use super::links::{Links, NodeIdentity};

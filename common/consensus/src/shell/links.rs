@@ -14,13 +14,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
-use quorate_proto::NodeId;
 use quorate_proto::backoff::Backoff;
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::tls::{Dialer, endpoint};
-use quorate_wire::peer::peer_client::PeerClient;
-use quorate_wire::peer::{self, Beat, Frame, Hello};
-use quorate_wire::reason;
+use quorate_proto::wire::peer::peer_client::PeerClient;
+use quorate_proto::wire::peer::{self, Beat, Frame, Hello};
+use quorate_proto::{NodeId, reason};
 use rustc_hash::FxBuildHasher;
 use tokio::runtime::Handle;
 use tokio_stream::StreamExt as _;

@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, RegionId};
-use quorate_wire::peer::Envelope;
 
 use super::outbox::size_of;
 use super::snapshot_sender::SenderHost;

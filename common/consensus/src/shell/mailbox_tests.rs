@@ -1,7 +1,7 @@
 //! Tests the assignment of groups to workers, and the limits of a mailbox.
 
 use bytes::Bytes;
-use quorate_wire::peer::Entry;
+use quorate_proto::wire::peer::Entry;
 
 use super::*;
 use crate::api::LeaderChange;

@@ -35,8 +35,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_engine::EngineError;
+use quorate_proto::wire::peer::peer_server::PeerServer;
 use quorate_proto::{NodeId, PeerId, RegionId};
-use quorate_wire::peer::peer_server::PeerServer;
 use tokio::sync::watch;
 
 pub use api::{AddressResolver, RaftCallbacks};
@@ -216,7 +216,7 @@ impl<T: Send + 'static> Node<T> {
     }
 
     /// Returns how often the network has lost or delayed each neighbour's liveness heartbeats.
-    pub fn late_heartbeats(&self) -> Vec<quorate_wire::placement::LateHeartbeats> {
+    pub fn late_heartbeats(&self) -> Vec<quorate_proto::wire::placement::LateHeartbeats> {
         self.heartbeats.late()
     }
 

@@ -14,7 +14,7 @@ use futures::Stream;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use quorate_proto::limits::MAX_FRAME_BYTES;
-use quorate_wire::peer::{Beat, Envelope, Frame};
+use quorate_proto::wire::peer::{Beat, Envelope, Frame};
 use tokio::sync::Notify;
 
 /// Maximum number of queued messages while the link is up.

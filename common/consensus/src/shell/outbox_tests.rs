@@ -4,7 +4,7 @@ use futures::{FutureExt, StreamExt};
 use prost::Message;
 
 use super::*;
-use quorate_wire::peer::{Entry, Hello};
+use quorate_proto::wire::peer::{Entry, Hello};
 
 fn numbered(number: u64) -> Envelope {
     Envelope { index: number, ..Envelope::default() }

@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use quorate_proto::NodeId;
+use quorate_proto::wire::peer::peer_server::Peer;
+use quorate_proto::wire::peer::{Closed, Frame, Hello, SnapshotAnswer, SnapshotChunk};
+use quorate_proto::{NodeId, legacy, reason};
 use quorate_server::listen::{self, Caller};
-use quorate_wire::peer::peer_server::Peer;
-use quorate_wire::peer::{Closed, Frame, Hello, SnapshotAnswer, SnapshotChunk};
-use quorate_wire::{legacy, reason};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_proto::wire::peer::peer_client::PeerClient;
+use quorate_proto::wire::peer::{SnapshotAnswer, SnapshotChunk, SnapshotHeader};
 use quorate_server::background;
-use quorate_wire::peer::peer_client::PeerClient;
-use quorate_wire::peer::{SnapshotAnswer, SnapshotChunk, SnapshotHeader};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};

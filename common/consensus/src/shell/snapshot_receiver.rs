@@ -11,9 +11,9 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 use quorate_engine::{Engine, Reader};
 use quorate_proto::rate_limit::ByteLimiter;
+use quorate_proto::wire::peer::{Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
 use quorate_proto::{KeyRange, NodeId};
 use quorate_server::background;
-use quorate_wire::peer::{Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tonic::{Status, Streaming};
 

@@ -10,11 +10,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use quorate_proto::NodeId;
 use quorate_proto::limits::KNOWN_VERSION;
-use quorate_wire::legacy;
-use quorate_wire::peer::{Frame, Hello, SnapshotChunk};
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::peer::{Frame, Hello, SnapshotChunk};
+use quorate_proto::{NodeId, legacy};
 use rustc_hash::FxBuildHasher;
 use tonic::Status;
 

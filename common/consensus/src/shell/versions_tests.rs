@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use quorate_engine::EngineError;
-use quorate_wire::peer::{Entry, Envelope};
+use quorate_proto::wire::peer::{Entry, Envelope};
 
 use super::*;
 

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_engine::{Engine, EngineError, WriteBatch};
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, RegionId};
-use quorate_wire::peer::Envelope;
 
 use super::links::Links;
 use super::mailbox::{Mailbox, Mailboxes};

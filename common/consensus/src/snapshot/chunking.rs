@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_engine::Cf;
 use quorate_proto::KeyRange;
-use quorate_wire::peer::SnapshotChunk;
+use quorate_proto::wire::peer::SnapshotChunk;
 
 use super::fold_digest;
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_engine::Cf;
-use quorate_wire::peer::SnapshotChunk;
+use quorate_proto::wire::peer::SnapshotChunk;
 
 use super::{ChunkIndex, ChunkMark, Chunker};
 

@@ -7,11 +7,11 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_engine::{EngineError, Reader};
-use quorate_proto::{LogIndex, Term};
-use quorate_wire::peer::snapshot_answer::Answer;
-use quorate_wire::peer::{
+use quorate_proto::wire::peer::snapshot_answer::Answer;
+use quorate_proto::wire::peer::{
     Envelope, Hello, SnapshotAnswer, SnapshotChunk, SnapshotHeader, SnapshotMeta,
 };
+use quorate_proto::{LogIndex, Term};
 use raft::eraftpb::MessageType;
 
 use super::DeliveryOutcome;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
+use quorate_proto::wire::peer::{Envelope, SnapshotAnswer, SnapshotHeader, StagedTransfer};
 use quorate_proto::{NodeId, PeerId, RegionId};
-use quorate_wire::peer::{Envelope, SnapshotAnswer, SnapshotHeader, StagedTransfer};
 
 use super::incoming::{IncomingTransfer, TransferState};
 use super::{SnapshotProgress, result};

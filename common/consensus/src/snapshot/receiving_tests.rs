@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use quorate_proto::wire::peer::StagedTransfer;
 use quorate_proto::{NodeId, PeerId, RegionId};
-use quorate_wire::peer::StagedTransfer;
 
 use super::{
     Admission, CallOutcome, MAX_RETRY_AFTER, ReceiveOutcome, ReceiveRegistry, TransferPosition,

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_wire::peer::snapshot_answer::Answer;
-use quorate_wire::peer::{SnapshotAnswer, SnapshotBusy, SnapshotGoOn, SnapshotResult};
+use quorate_proto::wire::peer::snapshot_answer::Answer;
+use quorate_proto::wire::peer::{SnapshotAnswer, SnapshotBusy, SnapshotGoOn, SnapshotResult};
 
 /// Builds the first response of an accepted RPC: the chunk at which to start or resume.
 pub fn resume_at(next_sequence: u64) -> SnapshotAnswer {

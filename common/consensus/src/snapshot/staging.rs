@@ -6,7 +6,7 @@
 use bytes::{Buf, Bytes};
 use prost::Message;
 use quorate_engine::{Cf, Engine, EngineError, Stage};
-use quorate_wire::peer::{SnapshotChunk, StagedTransfer};
+use quorate_proto::wire::peer::{SnapshotChunk, StagedTransfer};
 
 use super::chunking::FAMILY_SHIFT;
 use super::{ReceiveOutcome, TransferPosition, TransferRequest, fold_digest};

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use quorate_engine::{Cf, Direction, Engine, MemoryEngine, Reader, WriteBatch};
+use quorate_proto::wire::peer::SnapshotChunk;
 use quorate_proto::{NodeId, PeerId, RegionId};
-use quorate_wire::peer::SnapshotChunk;
 
 use super::{ChunkOutcome, ChunkWriter};
 use crate::snapshot::chunking::{ChunkIndex, Chunker};

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use quorate_proto::NodeId;
-use quorate_wire::peer::Envelope;
+use quorate_proto::wire::peer::Envelope;
 use raft::eraftpb::MessageType;
 
 use super::disk_load::DiskLoad;

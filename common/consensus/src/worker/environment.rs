@@ -3,8 +3,8 @@
 use std::ops::DerefMut;
 
 use quorate_engine::{EngineError, WriteBatch};
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, PeerId, RegionId, Term};
-use quorate_wire::peer::Envelope;
 
 use crate::api::{
     ApplyTask, LeaderChange, MergeNotice, NewGroup, OutgoingMessage, RaftEvent, Reply,

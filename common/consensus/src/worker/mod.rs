@@ -23,8 +23,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_engine::EngineError;
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, PeerId, RegionId};
-use quorate_wire::peer::Envelope;
 
 pub use disk_job::{DiskJob, JobOutcome, Lane};
 pub use disk_load::{BEHIND, DiskLoad};

@@ -12,9 +12,9 @@ use std::time::Duration;
 use quorate_consensus::api::{RaftRefusal, Reply};
 use quorate_consensus::members::GroupMember;
 use quorate_consensus::options::RaftOptions;
+use quorate_proto::wire::peer::peer_client::PeerClient;
+use quorate_proto::wire::peer::{Frame, Hello, Plane, SnapshotChunk, SnapshotHeader, Whereabouts};
 use quorate_proto::{NodeId, PeerId, Role};
-use quorate_wire::peer::peer_client::PeerClient;
-use quorate_wire::peer::{Frame, Hello, Plane, SnapshotChunk, SnapshotHeader, Whereabouts};
 
 use cluster::{CLUSTER, Cluster, Setup, eventually};
 use machine::Response;

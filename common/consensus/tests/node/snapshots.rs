@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use quorate_consensus::snapshot::{SnapshotOptions, SnapshotProgress};
-use quorate_test_support::Proxy;
-use quorate_wire::peer::peer_client::PeerClient;
-use quorate_wire::peer::snapshot_answer::Answer;
-use quorate_wire::peer::{
+use quorate_proto::wire::peer::peer_client::PeerClient;
+use quorate_proto::wire::peer::snapshot_answer::Answer;
+use quorate_proto::wire::peer::{
     ConfState, Envelope, Hello, Plane, SnapshotChunk, SnapshotHeader, SnapshotMeta,
 };
+use quorate_test_support::Proxy;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -242,7 +242,7 @@ async fn an_abandoned_transfer_is_removed() {
 /// A sender that the test drives chunk by chunk.
 struct Sender {
     chunks: mpsc::Sender<SnapshotChunk>,
-    responses: Streaming<quorate_wire::peer::SnapshotAnswer>,
+    responses: Streaming<quorate_proto::wire::peer::SnapshotAnswer>,
 }
 
 impl Sender {

@@ -11,8 +11,8 @@ use quorate_consensus::snapshot::{SendTicket, SnapshotSource};
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{DiskJob, Lane, Worker, WorkerMsg};
 use quorate_engine::MemoryEngine;
+use quorate_proto::wire::peer::{Beat, Envelope, SnapshotMeta};
 use quorate_proto::{NodeId, RegionId};
-use quorate_wire::peer::{Beat, Envelope, SnapshotMeta};
 
 use crate::allocations::Allocations;
 use crate::host::{Host, framed, members, parse_members};

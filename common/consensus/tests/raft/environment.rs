@@ -11,8 +11,8 @@ use quorate_consensus::snapshot::{SendTicket, SnapshotSource};
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{ApplyOutcome, Environment, InstallOutcome, StateMachine};
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, PeerId, RegionId, Term};
-use quorate_wire::peer::Envelope;
 
 use crate::host::{Host, encode_state, parse};
 

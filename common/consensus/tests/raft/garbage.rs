@@ -10,8 +10,8 @@ use proptest::prelude::*;
 use quorate_consensus::api::RaftEvent;
 use quorate_consensus::options::RaftOptions;
 use quorate_consensus::worker::Lane;
+use quorate_proto::wire::peer::{ConfState, Entry, Envelope, SnapshotMeta};
 use quorate_proto::{NodeId, RegionId};
-use quorate_wire::peer::{ConfState, Entry, Envelope, SnapshotMeta};
 
 use crate::cluster::Cluster;
 use crate::host::framed;

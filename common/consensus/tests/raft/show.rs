@@ -3,8 +3,8 @@
 use quorate_consensus::liveness::quorum_time;
 use quorate_consensus::members::GroupMember;
 use quorate_consensus::time::Instant;
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, PeerId, Role};
-use quorate_wire::peer::Envelope;
 
 use crate::cluster::Cluster;
 use crate::host::{Host, format_members};

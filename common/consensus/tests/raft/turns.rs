@@ -7,8 +7,8 @@ use quorate_consensus::options::RaftOptions;
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{DiskJob, TurnStep, Worker, WorkerMsg};
 use quorate_engine::MemoryEngine;
+use quorate_proto::wire::peer::{Entry, Envelope};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId};
-use quorate_wire::peer::{Entry, Envelope};
 
 use crate::host::{BACKLOG_BYTES, Host, framed, members};
 

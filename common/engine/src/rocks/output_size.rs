@@ -6,8 +6,7 @@
 
 use std::io;
 
-use quorate_proto::KeyRange;
-use quorate_range_set::RangeSet;
+use quorate_proto::{KeyRange, RangeSet};
 
 use super::RocksShared;
 use super::damage::LiveSst;

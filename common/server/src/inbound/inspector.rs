@@ -6,8 +6,8 @@ use std::sync::Arc;
 use flate2::write::GzDecoder;
 use quorate_budgets::Reservation;
 use quorate_proto::access::Requirement;
+use quorate_proto::footprint::{FootprintError, FootprintMeter, RequestType};
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_RECOVERY_BYTES, MAX_REQUEST_BYTES};
-use quorate_wire::footprint::{FootprintError, FootprintMeter, RequestType};
 use tonic::Status;
 
 use super::shares::MemoryShares;

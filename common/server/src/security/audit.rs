@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_proto::access::{AccessDenial, Principal};
-use quorate_wire::placement::incident::Level;
+use quorate_proto::wire::placement::incident::Level;
 
 use super::Security;
 use crate::EventSink;

@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use quorate_proto::access::{
     AccessDenial, Requirement, audited_as, page_requirement, rpc_requirement,
 };
-use quorate_wire::footprint::request_type;
+use quorate_proto::footprint::request_type;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{Method, Request, Response, StatusCode, header};

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::{Mutex, RwLock};
 use quorate_proto::access::{ANONYMOUS, AccessRules, Permissions, Principal};
 use quorate_proto::tls::{CertificateInfo, Certificates, Dialer};
-use quorate_wire::access::TransportStatus;
+use quorate_proto::wire::access::TransportStatus;
 
 pub use config::{ClientAuth, TlsConfig, TlsMode};
 pub use layer::{Authorized, authorize_page, require};

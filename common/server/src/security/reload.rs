@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use quorate_proto::tls::{RELOAD_EVERY, ReloadOutcome};
-use quorate_wire::placement::incident::Level;
+use quorate_proto::wire::placement::incident::Level;
 
 use super::Security;
 use crate::EventSink;

@@ -11,7 +11,7 @@ use axum::extract::{ConnectInfo, Query, State};
 use axum::http::StatusCode;
 use axum::routing::get;
 use quorate_proto::access::Requirement;
-use quorate_wire::placement::ReadinessRequest;
+use quorate_proto::wire::placement::ReadinessRequest;
 use serde::Deserialize;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, timeout};

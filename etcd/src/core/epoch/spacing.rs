@@ -8,8 +8,8 @@
 
 use std::time::Duration;
 
-use quorate_wire::reason;
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::reason;
+use quorate_proto::version::{Feature, allows};
 use tracing::{info, warn};
 
 use super::claim::{self, refusal};

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use quorate_client::{KeyRange, PageOptions, Snapshot, VersionedPage};
-use quorate_range_set::RangeSet;
+use quorate_proto::RangeSet;
 
 use super::Leases;
 use crate::core::error::Result;

@@ -9,9 +9,9 @@
 
 use std::collections::BTreeMap;
 
+use quorate_proto::phrase::Phrase;
+use quorate_proto::wire::placement::{Mention, PromotedLearners};
 use quorate_proto::{NodeId, RegionId, Term};
-use quorate_wire::phrase::Phrase;
-use quorate_wire::placement::{Mention, PromotedLearners};
 
 /// Number of informational events that are retained.
 pub const MAX_INFO_EVENTS: usize = 2_000;

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use quorate_proto::keyspace::{DEFAULT_NAME, MAX_ID, MAX_KEYSPACES, check_name};
-use quorate_wire::placement::keyspace_entry::State;
-use quorate_wire::placement::{KeyspaceChange, KeyspaceEntry};
+use quorate_proto::wire::placement::keyspace_entry::State;
+use quorate_proto::wire::placement::{KeyspaceChange, KeyspaceEntry};
 
 /// All keyspaces and the tombstones of removed ones, indexed by id and by name.
 #[derive(Clone, Debug, PartialEq)]

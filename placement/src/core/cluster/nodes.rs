@@ -2,8 +2,8 @@
 //!
 //! A node is identified by its store. If it runs a member, it has a *seat* in the placement group.
 
+use quorate_proto::wire::placement_state as wire;
 use quorate_proto::{NodeId, Role, StoreId};
-use quorate_wire::placement_state as wire;
 
 /// The smallest number of nodes that survives the failure of one.
 pub const MIN_REDUNDANT_NODES: usize = 3;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::KeyRange;
-use quorate_wire::placement::RuleWarning;
+use quorate_proto::wire::placement::RuleWarning;
 
 use super::hosts::DerivedHosts;
 use super::labels::Levels;

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_proto::wire::{metapb, placement as wire};
 use quorate_proto::{
     Epoch, InvalidRegion, LogIndex, Peer, PeerId, Region, RegionId, StoreId, Term, Tso,
 };
-use quorate_wire::{metapb, placement as wire};
 use thiserror::Error;
 
 use super::heat::KeyTraffic;

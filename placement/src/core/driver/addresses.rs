@@ -12,9 +12,9 @@
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
+use quorate_proto::wire::peer::Whereabouts;
+use quorate_proto::wire::placement::JoinPlacementRequest;
 use quorate_proto::{LogIndex, NodeId};
-use quorate_wire::peer::Whereabouts;
-use quorate_wire::placement::JoinPlacementRequest;
 
 use super::{MembershipStatus, PlacementDriver};
 use crate::core::replicated::state::ClusterState;

@@ -13,8 +13,8 @@ use quorate_consensus::snapshot::SnapshotSource;
 use quorate_consensus::worker::{ApplyOutcome, ApplyProgress};
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::limits::INITIAL_INDEX;
+use quorate_proto::wire::placement_state as wire;
 use quorate_proto::{LogIndex, RegionId, Term};
-use quorate_wire::placement_state as wire;
 
 use crate::core::replicated::command::{
     BadCommand, CLUSTER_VERSION, Command, CommandOutcome, PlacementMember,

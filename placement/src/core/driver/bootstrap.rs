@@ -14,8 +14,8 @@
 use std::collections::BTreeMap;
 
 use quorate_proto::NodeId;
-use quorate_wire::placement::FoundingResponse;
-use quorate_wire::placement_state::FoundingFolder;
+use quorate_proto::wire::placement::FoundingResponse;
+use quorate_proto::wire::placement_state::FoundingFolder;
 
 use crate::core::replicated::command::PlacementMember;
 

@@ -13,7 +13,7 @@ use quorate_consensus::consistency::{ThrottleCallback, checksum};
 use quorate_consensus::snapshot::SnapshotSource;
 use quorate_engine::EngineError;
 use quorate_proto::RegionId;
-use quorate_wire::consistency::StateChecksum;
+use quorate_proto::wire::consistency::StateChecksum;
 
 /// Maximum number of scans of the region list per interval.
 const SCANS: u64 = 1_000;

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
-use quorate_wire::identity::Recipient;
+use quorate_proto::identity::Recipient;
 
 use crate::core::leader::Leader;
 use crate::core::replicated::state::ClusterState;

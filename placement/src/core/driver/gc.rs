@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use quorate_proto::Tso;
-use quorate_wire::placement as wire;
+use quorate_proto::wire::placement as wire;
 
 use super::LeaderContext;
 use super::tasks::LeaderProposal;

@@ -20,8 +20,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
+use quorate_proto::wire::placement::JoinPlacementRequest;
 use quorate_proto::{LogIndex, NodeId, Role};
-use quorate_wire::placement::JoinPlacementRequest;
 
 use super::refusal::{PlacementRefusal, RefusalKind};
 use super::{DriverEffect, ExitReason, LocalMember, PlacementDriver};

@@ -42,9 +42,9 @@ use quorate_consensus::members;
 use quorate_consensus::snapshot::SnapshotProgress;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::{GroupView, Lease};
+use quorate_proto::wire::peer::Whereabouts;
+use quorate_proto::wire::placement as wire;
 use quorate_proto::{NodeId, StoreId, Term};
-use quorate_wire::peer::Whereabouts;
-use quorate_wire::placement as wire;
 
 pub use self::call::{CallStep, LeaderCall, LeaderRequest, RaftOutcome, RequestStep};
 pub use self::issuer::{IssuedTimestamps, TimestampIssuer};

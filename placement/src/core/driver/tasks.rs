@@ -10,11 +10,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_consensus::time::Instant;
-use quorate_proto::checksum::crc64;
-use quorate_proto::{RegionId, StoreId};
-use quorate_wire::legacy;
-use quorate_wire::placement as wire;
-use quorate_wire::placement_state::BeginEra;
+use quorate_proto::tikv_checksum::crc64;
+use quorate_proto::wire::placement as wire;
+use quorate_proto::wire::placement_state::BeginEra;
+use quorate_proto::{RegionId, StoreId, legacy};
 
 use super::gc::advance_safe_points;
 use super::stalls::StallDetector;

@@ -10,9 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
+use quorate_proto::phrase::{self, Phrase, Subject};
 use quorate_proto::{NodeId, RegionId, StoreId, Term};
-use quorate_wire::phrase;
-use quorate_wire::phrase::{Phrase, Subject};
 
 use super::conditions::RULE_UNSATISFIABLE;
 use super::partition::format_list;

@@ -10,11 +10,10 @@ use std::time::Duration;
 
 use quorate_consensus::host::conditions::MAX_INCIDENTS;
 use quorate_consensus::time::Instant;
+use quorate_proto::phrase::{self, Phrase, Subject};
+use quorate_proto::wire::placement::incident::Level;
+use quorate_proto::wire::placement::{Condition, ConditionReport, Incident};
 use quorate_proto::{NodeId, StoreId};
-use quorate_wire::phrase;
-use quorate_wire::phrase::{Phrase, Subject};
-use quorate_wire::placement::incident::Level;
-use quorate_wire::placement::{Condition, ConditionReport, Incident};
 
 use crate::core::cluster::events::{PendingEvent, Severity};
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::KeyRange;
-use quorate_wire::keys::show_range;
-use quorate_wire::placement::Condition;
+use quorate_proto::keys::show_range;
+use quorate_proto::wire::placement::Condition;
 
 use crate::core::cluster::stores::SUSPECT_AFTER;
 use crate::core::cluster::tree::RegionTree;

@@ -9,8 +9,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use quorate_proto::wire::placement::{
+    BrokenLink, Condition, LinksResponse, MemberStatus, StatusResponse,
+};
 use quorate_proto::{NodeId, StoreId};
-use quorate_wire::placement::{BrokenLink, Condition, LinksResponse, MemberStatus, StatusResponse};
 
 use super::partition::format_list;
 

@@ -9,8 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_proto::StoreId;
-use quorate_wire::phrase;
-use quorate_wire::phrase::Phrase;
+use quorate_proto::phrase::{self, Phrase};
 
 use crate::core::cluster::events::{PendingEvent, Severity};
 use crate::core::cluster::stores::StoreContacts;

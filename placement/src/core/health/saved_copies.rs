@@ -12,8 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_consensus::host::conditions::ConditionKind;
 use quorate_consensus::time::Instant;
-use quorate_proto::StoreId;
-use quorate_wire::phrase;
+use quorate_proto::{StoreId, phrase};
 
 use crate::core::cluster::events::{PendingEvent, Severity};
 use crate::core::cluster::report::SavedCount;

@@ -19,9 +19,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
-use quorate_proto::StoreId;
-use quorate_wire::phrase;
-use quorate_wire::placement::DiskLatencyReport;
+use quorate_proto::wire::placement::DiskLatencyReport;
+use quorate_proto::{StoreId, phrase};
 
 use super::faults::Verdict;
 use crate::core::cluster::events::{PendingEvent, Severity};

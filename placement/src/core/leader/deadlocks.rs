@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
-use quorate_wire::placement::LockWait;
+use quorate_proto::wire::placement::LockWait;
 
 /// Time to live of a wait. Stores repeat their report more than twice within it.
 const WAIT_TTL: Duration = Duration::from_millis(600);

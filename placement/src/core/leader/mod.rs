@@ -47,8 +47,8 @@ mod settings;
 use std::collections::BTreeSet;
 
 use quorate_consensus::time::Instant;
+use quorate_proto::version::Feature;
 use quorate_proto::{StoreId, Term};
-use quorate_wire::version::Feature;
 
 use self::clock::TermClock;
 use self::damage::{Disputes, ForkInputs, Forks};

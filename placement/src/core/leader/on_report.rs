@@ -1,9 +1,8 @@
 //! The order in which the leader's parts see what the processes report.
 
 use quorate_consensus::time::Instant;
-use quorate_proto::{RegionId, StoreId};
-use quorate_wire::phrase;
-use quorate_wire::placement::{ConditionReport, DiskLatencyReport, NodeReport};
+use quorate_proto::wire::placement::{ConditionReport, DiskLatencyReport, NodeReport};
+use quorate_proto::{RegionId, StoreId, phrase};
 
 use super::clock::Moment;
 use super::damage::ForkInputs;

@@ -20,8 +20,8 @@
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
+use quorate_proto::alignment::BLOCK_TIMESTAMPS;
 use quorate_proto::history::{OVERFLOW_START, tagged_range};
-use quorate_wire::alignment::BLOCK_TIMESTAMPS;
 use thiserror::Error;
 
 /// Number of bits in the logical part.

@@ -4,13 +4,12 @@
 use std::collections::BTreeSet;
 
 use quorate_consensus::time::Instant;
-use quorate_proto::{KeyRange, NodeId, RegionId, StoreId, Term, Tso};
-use quorate_range_set::RangeSet;
-use quorate_wire::placement::{
+use quorate_proto::wire::placement::{
     self as wire, Condition, NodeStatus, Quota, QuotaUsage, ReadinessRequest, SaturatedStore,
     StoreOutlook, ZoneTolerance,
 };
-use quorate_wire::placement_state::ChangeReceipt;
+use quorate_proto::wire::placement_state::ChangeReceipt;
+use quorate_proto::{KeyRange, NodeId, RangeSet, RegionId, StoreId, Term, Tso};
 
 use super::Leader;
 use super::journal::history::DecisionHistory;
@@ -148,7 +147,7 @@ impl Leader {
     }
 
     /// Describes the placement rules that do not cover the keys that they name.
-    pub fn rule_warnings(&self) -> Vec<quorate_wire::placement::RuleWarning> {
+    pub fn rule_warnings(&self) -> Vec<quorate_proto::wire::placement::RuleWarning> {
         self.settings.policy().rule_warnings()
     }
 

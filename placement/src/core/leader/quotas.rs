@@ -4,11 +4,10 @@
 //! A region's size is an estimate, of which its last scan confirms a part. A verdict changes only
 //! if it holds whatever the unconfirmed parts are.
 
-use quorate_proto::RegionId;
-use quorate_wire::phrase;
-use quorate_wire::placement::{Quota, QuotaKeys, QuotaUsage};
-use quorate_wire::quota::{self, Measure};
-use quorate_wire::version::Feature;
+use quorate_proto::quota::{self, Measure};
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement::{Quota, QuotaKeys, QuotaUsage};
+use quorate_proto::{RegionId, phrase};
 
 use super::journal::Journal;
 use crate::core::cluster::events::Severity;

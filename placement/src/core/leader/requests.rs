@@ -2,9 +2,9 @@
 //! documents when it refuses.
 
 use quorate_consensus::time::Instant;
+use quorate_proto::phrase::Phrase;
+use quorate_proto::wire::placement_state::ChangeReceipt;
 use quorate_proto::{KeyRange, NodeId, RegionId, StoreId};
-use quorate_wire::phrase::Phrase;
-use quorate_wire::placement_state::ChangeReceipt;
 
 use super::deadlocks::DeadlockDetector;
 use super::membership::drains::{DrainRefusal, drain_store};

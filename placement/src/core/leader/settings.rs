@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use quorate_wire::placement::QuotaList;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement::QuotaList;
 
 use super::journal::Journal;
 use super::quotas::announce_verdict;

@@ -15,11 +15,12 @@ use prost::Message;
 use quorate_engine::{Cf, Direction, EngineError, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
 use quorate_proto::history::TimestampHistory;
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::access::PasswordList;
+use quorate_proto::wire::placement::{KeyspaceEntry, QuotaList};
+use quorate_proto::wire::placement_state as wire;
+use quorate_proto::wire::placement_state::record::Kind;
 use quorate_proto::{NodeId, Region, RegionId, Role, StoreId, Tso};
-use quorate_wire::access::PasswordList;
-use quorate_wire::placement::{KeyspaceEntry, QuotaList};
-use quorate_wire::placement_state::{self as wire, record::Kind};
-use quorate_wire::version::{Feature, allows};
 
 use super::command::{
     BadCommand, CLUSTER_VERSION, MemberCandidate, PlacementMember, labels_from_wire,

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_proto::RegionId;
+use quorate_proto::keys::show;
 use quorate_proto::limits::{OutOfBounds, check_key};
 use quorate_proto::text::plural;
-use quorate_wire::keys::show;
 use thiserror::Error;
 
 use crate::core::changes::operators::{BY_REQUEST, OperatorCandidate, OperatorGoal};

@@ -3,11 +3,10 @@
 use quorate_placement::core::changes::lifecycle::MemberChange;
 use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::replicated::command::Command;
-use quorate_proto::{KeyRange, NodeId, RegionId, StoreId};
-use quorate_wire::placement::incident::Level;
-use quorate_wire::placement::{ConditionReport, Incident};
-use quorate_wire::placement_state::DisputeKeys;
-use quorate_wire::reason;
+use quorate_proto::wire::placement::incident::Level;
+use quorate_proto::wire::placement::{ConditionReport, Incident};
+use quorate_proto::wire::placement_state::DisputeKeys;
+use quorate_proto::{KeyRange, NodeId, RegionId, StoreId, reason};
 
 use super::health::report_older_copy;
 use super::{Cluster, FIRST};

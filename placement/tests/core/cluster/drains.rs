@@ -2,8 +2,8 @@
 
 use quorate_placement::core::leader::drains::DrainRefusal;
 use quorate_placement::core::replicated::command::{Command, CommandOutcome};
+use quorate_proto::wire::placement_state::HoldLeader;
 use quorate_proto::{RegionId, StoreId};
-use quorate_wire::placement_state::HoldLeader;
 
 use super::moves::move_replica;
 use super::{Cluster, FIRST};

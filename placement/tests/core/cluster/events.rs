@@ -4,8 +4,8 @@ use quorate_placement::core::cluster::events::{
     EventBatch, MAX_BATCH, MAX_INFO_EVENTS, MAX_SEVERE_EVENTS, PendingEvent, Severity,
 };
 use quorate_placement::core::replicated::command::{Command, Plan};
+use quorate_proto::version::Feature;
 use quorate_proto::{StoreId, Term};
-use quorate_wire::version::Feature;
 
 use super::Cluster;
 use crate::support::TestState;

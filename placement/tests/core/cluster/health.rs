@@ -7,8 +7,8 @@ use quorate_placement::core::cluster::tree::RegionStatus;
 use quorate_placement::core::health::links;
 use quorate_placement::core::leader::health_scan::{HealthScan, REGIONS_PER_STEP};
 use quorate_placement::core::replicated::command::{Command, CommandOutcome, StoreJoinRequest};
+use quorate_proto::wire::placement::ConditionReport;
 use quorate_proto::{LogIndex, PeerId, StoreId};
-use quorate_wire::placement::ConditionReport;
 
 use super::moves::move_replica;
 use super::stores::{remove, state};

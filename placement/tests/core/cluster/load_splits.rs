@@ -10,8 +10,8 @@ use quorate_placement::core::cluster::report::OrderRefusal;
 use quorate_placement::core::replicated::command::Command;
 use quorate_placement::core::scheduling::schedulers::load_split::LoadSplitCounts;
 use quorate_proto::limits::LOAD_SPLITS_SINCE;
+use quorate_proto::wire::placement::TrafficCounts;
 use quorate_proto::{Region, RegionId, StoreId};
-use quorate_wire::placement::TrafficCounts;
 
 use super::{Cluster, FIRST, ModelRegion};
 use crate::support::TestState;

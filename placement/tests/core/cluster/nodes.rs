@@ -17,9 +17,9 @@ use quorate_placement::core::leader::{
 use quorate_placement::core::replicated::command::{
     Command, CommandOutcome, MemberJoinRequest, StoreJoinRequest,
 };
+use quorate_proto::wire::placement::NodeReport;
+use quorate_proto::wire::placement::store_outlook::Removal;
 use quorate_proto::{LogIndex, NodeId, RegionId, Role, StoreId};
-use quorate_wire::placement::NodeReport;
-use quorate_wire::placement::store_outlook::Removal;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 

@@ -5,7 +5,7 @@ use quorate_placement::core::changes::operators::{EndedOperator, MAX_ENDED, Oper
 use quorate_placement::core::replicated::command::Command;
 use quorate_placement::core::replicated::operator_history::EndedOperators;
 use quorate_proto::StoreId;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
 
 use super::moves::move_replica;
 use super::{Cluster, FIRST};

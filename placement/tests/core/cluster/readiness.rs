@@ -6,8 +6,8 @@ use quorate_placement::core::leader::{MemberProgress, RaftProgress};
 use quorate_placement::core::replicated::command::{
     Command, CommandOutcome, PlacementMember, StoreJoinRequest,
 };
+use quorate_proto::wire::placement::ReadinessRequest;
 use quorate_proto::{LogIndex, NodeId, RegionId, Role, StoreId};
-use quorate_wire::placement::ReadinessRequest;
 
 use super::{Cluster, FIRST};
 use crate::support::{health, report, status_led_by, store_join_request};

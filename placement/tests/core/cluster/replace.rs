@@ -2,8 +2,8 @@
 
 use quorate_placement::core::cluster::stores::StoreState;
 use quorate_placement::core::replicated::command::CommandOutcome;
+use quorate_proto::version::Feature;
 use quorate_proto::{RegionId, StoreId};
-use quorate_wire::version::Feature;
 
 use super::moves::move_replica;
 use super::stores::{label, state};

@@ -7,9 +7,9 @@ use quorate_placement::core::cluster::stores::StoreState;
 use quorate_placement::core::health::saved_copies::{CopyAnswer, CopyQuestion};
 use quorate_placement::core::replicated::command::{Command, StoreJoinRequest};
 use quorate_proto::StoreId;
-use quorate_wire::placement::incident::Level;
-use quorate_wire::placement::{ConditionReport, Incident, StoreReport};
-use quorate_wire::placement_state::DisputeKeys;
+use quorate_proto::wire::placement::incident::Level;
+use quorate_proto::wire::placement::{ConditionReport, Incident, StoreReport};
+use quorate_proto::wire::placement_state::DisputeKeys;
 
 use super::Cluster;
 use super::stores::{removal_blocker, remove, state};

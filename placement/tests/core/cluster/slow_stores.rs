@@ -3,8 +3,8 @@
 
 use quorate_placement::core::leader::TransferRefusal;
 use quorate_placement::core::replicated::command::{Command, CommandOutcome};
+use quorate_proto::wire::placement::DiskLatencyReport;
 use quorate_proto::{RegionId, StoreId};
-use quorate_wire::placement::DiskLatencyReport;
 
 use super::{Cluster, FIRST};
 

@@ -57,7 +57,7 @@ fn a_store_that_is_silent_for_long_is_replaced() {
 
 #[test]
 fn removal_waits_until_saved_replicas_are_collected() {
-    use quorate_wire::placement::{Condition, ConditionReport};
+    use quorate_proto::wire::placement::{Condition, ConditionReport};
     let mut cluster = Cluster::settled(4, 2);
     let text = "has saved a replica".to_owned();
     let saved = Condition { kind: "replica-saved".to_owned(), text, ..Condition::default() };

@@ -6,10 +6,10 @@ use quorate_placement::core::driver::{
     DriverEffect, DriverEvent, MemberResponse, MembershipStatus, RefusalKind,
 };
 use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, StoreJoinRequest};
+use quorate_proto::version::Feature;
+use quorate_proto::wire::peer::Whereabouts;
+use quorate_proto::wire::placement::JoinPlacementRequest;
 use quorate_proto::{LogIndex, NodeId, PeerId, Role, StoreId, Term};
-use quorate_wire::peer::Whereabouts;
-use quorate_wire::placement::JoinPlacementRequest;
-use quorate_wire::version::Feature;
 
 use super::TestMember;
 use super::leadership::report;

@@ -5,8 +5,8 @@ use quorate_placement::core::driver::requests::backups::CheckRestore;
 use quorate_placement::core::replicated::command::{Command, StoreJoinRequest};
 use quorate_placement::core::replicated::settings::{PAUSED, RESOLUTION, RULES};
 use quorate_proto::access::{Principal, RoleGrant};
-use quorate_wire::access::{Password, PasswordChange, RoleBinding, RoleChange};
-use quorate_wire::placement::{
+use quorate_proto::wire::access::{Password, PasswordChange, RoleBinding, RoleChange};
+use quorate_proto::wire::placement::{
     CheckRestoreRequest, ConfigurationRequest, KeyspaceChange, Quota, QuotaKeys,
     RestoreSettingsRequest, SavedConfiguration, SavedSetting,
 };

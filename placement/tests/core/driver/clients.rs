@@ -6,8 +6,8 @@ use quorate_placement::core::driver::requests::routes::Previous;
 use quorate_placement::core::driver::{MembershipStatus, RefusalKind};
 use quorate_placement::core::replicated::command::Command;
 use quorate_proto::memcomparable::encode;
+use quorate_proto::wire::pdpb::{self, ErrorType, OperatorStatus};
 use quorate_proto::{PeerId, StoreId, Term};
-use quorate_wire::pdpb::{self, ErrorType, OperatorStatus};
 
 use super::TestMember;
 use super::key_lookup::with_boundaries;

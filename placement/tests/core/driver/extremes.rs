@@ -13,8 +13,7 @@ use quorate_placement::core::replicated::command::Command;
 use quorate_placement::core::replicated::settings::{
     DEFINITIONS, IF_RULES, SettingKind, SettingUnit,
 };
-use quorate_wire::pdpb;
-use quorate_wire::{placement as wire, recovery};
+use quorate_proto::wire::{pdpb, placement as wire, recovery};
 
 use super::TestMember;
 use super::key_lookup::with_boundaries;

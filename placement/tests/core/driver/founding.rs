@@ -4,8 +4,8 @@ use quorate_consensus::time::Instant;
 use quorate_placement::core::driver::founding::{Founding, PROBATION, ReceivedCall};
 use quorate_placement::core::driver::{MembershipStatus, RefusalKind};
 use quorate_placement::core::replicated::command::CLUSTER_VERSION;
-use quorate_wire::footprint::request_type;
-use quorate_wire::identity::Recipient;
+use quorate_proto::footprint::request_type;
+use quorate_proto::identity::Recipient;
 
 use super::TestMember;
 use crate::support::store_join_request;

@@ -3,8 +3,7 @@
 use quorate_placement::core::driver::requests::resilience::MeasureResilience;
 use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_proto::Tso;
-use quorate_wire::pdpb;
-use quorate_wire::{metapb, placement as wire};
+use quorate_proto::wire::{metapb, pdpb, placement as wire};
 
 use super::{START_MS, TestMember, leadership};
 use crate::support::store_join_request;

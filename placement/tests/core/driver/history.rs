@@ -5,7 +5,7 @@ use quorate_placement::core::driver::requests::tso::Timestamps;
 use quorate_placement::core::leader::ids::LOST_IDS;
 use quorate_proto::Tso;
 use quorate_proto::history::{HISTORY_SINCE, MAX_ERAS, TimestampHistory, tag_of};
-use quorate_wire::placement::{ForkRequest, HistoryRequest, HostedReplica, StoreReport};
+use quorate_proto::wire::placement::{ForkRequest, HistoryRequest, HostedReplica, StoreReport};
 
 use super::*;
 

@@ -7,9 +7,8 @@ use quorate_placement::core::driver::requests::key_lookup::{
 use quorate_placement::core::driver::requests::routes::{FoundRegions, Previous};
 use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_proto::memcomparable::{decode, encode};
-use quorate_wire::pdpb;
-use quorate_wire::route::RouteTag;
-use quorate_wire::{metapb, placement as wire};
+use quorate_proto::route::RouteTag;
+use quorate_proto::wire::{metapb, pdpb, placement as wire};
 
 use super::TestMember;
 use crate::support::store_join_request;

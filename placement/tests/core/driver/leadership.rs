@@ -11,9 +11,8 @@ use quorate_placement::core::driver::{
 use quorate_placement::core::leader::oracle::CEILING_AHEAD_MS;
 use quorate_placement::core::replicated::command::CLUSTER_VERSION;
 use quorate_placement::core::replicated::command::StoreJoinRequest;
+use quorate_proto::wire::{pdpb, placement as wire};
 use quorate_proto::{NodeId, PeerId, Term};
-use quorate_wire::pdpb;
-use quorate_wire::placement as wire;
 
 use super::{START_MS, TestMember};
 use crate::support::store_join_request;

@@ -8,9 +8,9 @@ use quorate_placement::core::driver::{
     PlacementRefusal, RefusalKind,
 };
 use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, PlacementMember};
+use quorate_proto::wire::peer::Whereabouts;
+use quorate_proto::wire::placement::JoinPlacementRequest;
 use quorate_proto::{LogIndex, NodeId, PeerId, Role, Term};
-use quorate_wire::peer::Whereabouts;
-use quorate_wire::placement::JoinPlacementRequest;
 
 use super::{TestMember, member};
 

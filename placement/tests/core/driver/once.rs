@@ -9,10 +9,10 @@ use quorate_placement::core::driver::{
 };
 use quorate_placement::core::replicated::command::Command;
 use quorate_placement::core::replicated::state::receipts::MAX_RECEIPTS;
+use quorate_proto::change_id::ChangeId;
+use quorate_proto::wire::placement as wire;
+use quorate_proto::wire::placement_state::ChangeReceipt;
 use quorate_proto::{PeerId, Term};
-use quorate_wire::change_id::ChangeId;
-use quorate_wire::placement as wire;
-use quorate_wire::placement_state::ChangeReceipt;
 
 use super::TestMember;
 use super::key_lookup::with_boundaries;

@@ -4,7 +4,7 @@ use prost::Message as _;
 use quorate_placement::core::driver::MembershipStatus;
 use quorate_placement::core::driver::requests::upgrade::ConvertQuotas;
 use quorate_placement::core::replicated::command::Command;
-use quorate_wire::placement::{
+use quorate_proto::wire::placement::{
     ChangeSettingsRequest, Quota, QuotaChange, QuotaKeys, QuotaUpdate, Setting,
 };
 
@@ -63,7 +63,9 @@ fn an_older_member_stops_at_a_quota_that_it_would_misread() {
     let version = |limits_live_data| {
         let put = vec![Quota { limits_live_data, ..Quota::default() }];
         let encoded = Command::UpdateQuotas(QuotaUpdate { put, ..Default::default() }).encode();
-        quorate_wire::placement_state::Command::decode_length_delimited(encoded).unwrap().version
+        quorate_proto::wire::placement_state::Command::decode_length_delimited(encoded)
+            .unwrap()
+            .version
     };
     assert_eq!([false, true].map(version), [18, 19]);
 }

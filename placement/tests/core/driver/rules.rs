@@ -6,8 +6,8 @@ use quorate_placement::core::replicated::command::{Command, StoreJoinRequest};
 use quorate_placement::core::replicated::settings::{RESOLUTION, RULES};
 use quorate_proto::StoreId;
 use quorate_proto::memcomparable::encode;
-use quorate_wire::placement::keyspace_entry::State;
-use quorate_wire::placement::{
+use quorate_proto::wire::placement::keyspace_entry::State;
+use quorate_proto::wire::placement::{
     ChangeSettingsRequest, CorrectRulesRequest, KeyspaceChange, Setting, SettingsRequest,
 };
 
@@ -160,7 +160,9 @@ fn rules_cover_their_bounds_until_they_are_corrected_after_the_upgrade() {
 fn an_older_member_stops_at_a_setting_that_it_would_refuse() {
     let version = |name: &str, value: &str| {
         let encoded = Command::ChangeSettings(vec![(name.to_owned(), value.to_owned())]).encode();
-        quorate_wire::placement_state::Command::decode_length_delimited(encoded).unwrap().version
+        quorate_proto::wire::placement_state::Command::decode_length_delimited(encoded)
+            .unwrap()
+            .version
     };
     assert_eq!([version(RESOLUTION, "both"), version("cluster_version", "18")], [18, 18]);
     assert_eq!([version(RULES, PATIENTS), version("cluster_version", "17")], [2, 2]);

@@ -7,9 +7,9 @@ use quorate_placement::core::cluster::safe_points::{
 use quorate_placement::core::driver::MembershipStatus;
 use quorate_placement::core::driver::requests::gc_holds::OwnedHold;
 use quorate_proto::Tso;
-use quorate_wire::pdpb;
-use quorate_wire::placement::{ListGcHoldsRequest, RemoveGcHoldRequest};
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::pdpb;
+use quorate_proto::wire::placement::{ListGcHoldsRequest, RemoveGcHoldRequest};
 
 use super::{START_MS, TestMember};
 

@@ -8,8 +8,7 @@ use quorate_placement::core::driver::requests::routes::Previous;
 use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_placement::core::driver::{LeaderRequest, RefusalKind};
 use quorate_placement::core::health::holes::REPORT_HOLE_AFTER;
-use quorate_wire::pdpb;
-use quorate_wire::{metapb, placement as wire};
+use quorate_proto::wire::{metapb, pdpb, placement as wire};
 
 use super::TestMember;
 use super::key_lookup::{get_region, with_boundaries};

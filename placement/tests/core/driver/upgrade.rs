@@ -5,8 +5,8 @@ use quorate_placement::core::driver::MembershipStatus;
 use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_placement::core::driver::requests::upgrade::CheckUpgrade;
 use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command};
+use quorate_proto::wire::placement as wire;
 use quorate_proto::{NodeId, StoreId};
-use quorate_wire::placement as wire;
 
 use super::TestMember;
 use super::leadership::report;

@@ -21,8 +21,8 @@ use quorate_placement::core::scheduling::schedulers::{Schedulers, select_target}
 use quorate_placement::core::scheduling::space::{self, Reclaims};
 use quorate_placement::core::scheduling::view::{ClusterView, Sources};
 use quorate_proto::limits::SENTINEL_START;
+use quorate_proto::wire::placement::{RegionTraffic, TrafficCounts};
 use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId};
-use quorate_wire::placement::{RegionTraffic, TrafficCounts};
 
 use super::disks::Disks;
 use super::potential;

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
-use quorate_wire::placement::{HostedReplica, RegionReport};
+use quorate_proto::wire::placement::{HostedReplica, RegionReport};
 
 use super::peers::known_conf_ver;
 use crate::core::state::directory::{LocalRegion, RegionDirectory};

@@ -5,7 +5,7 @@
 
 use quorate_engine::{Cf, Engine, EngineError};
 use quorate_proto::KeyRange;
-use quorate_wire::quota::Measure;
+use quorate_proto::quota::Measure;
 
 use super::split::{self, SplitOptions};
 use crate::core::state::directory::LocalRegion;

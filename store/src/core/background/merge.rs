@@ -14,11 +14,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_consensus::members::MAX_BEHIND;
 use quorate_proto::limits::INITIAL_INDEX;
-use quorate_proto::{Epoch, LogIndex, Region, RegionId};
-use quorate_wire::metapb::RegionEpoch;
-use quorate_wire::placement::{
+use quorate_proto::wire::metapb::RegionEpoch;
+use quorate_proto::wire::placement::{
     CommitMergeStep, PrepareMergeStep, RefuseMergeStep, RollbackMergeStep,
 };
+use quorate_proto::{Epoch, LogIndex, Region, RegionId};
 use thiserror::Error;
 
 use crate::core::format::command::{self, CommandError, Stamp};

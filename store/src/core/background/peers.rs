@@ -9,8 +9,8 @@ use quorate_consensus::members::{
     GroupMember, MAX_BEHIND, MembersRefusal, check_members, replaces_only_voter,
 };
 use quorate_consensus::view::GroupView;
+use quorate_proto::wire::placement::change_peers_step::Change as ConfChange;
 use quorate_proto::{Epoch, Peer, PeerId, Region, RegionId, Role, StoreId};
-use quorate_wire::placement::change_peers_step::Change as ConfChange;
 use thiserror::Error;
 
 use crate::core::format::command::{self, CommandError};

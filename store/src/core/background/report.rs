@@ -27,8 +27,8 @@ use quorate_consensus::members::MAX_BEHIND;
 use quorate_consensus::snapshot::SnapshotProgress;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::{PeerProgress, ReplicationStatus};
+use quorate_proto::wire::placement::{self as wire, HostedReplica, RegionReport, StoreReport};
 use quorate_proto::{Region, RegionId, Term, Tso};
-use quorate_wire::placement::{self as wire, HostedReplica, RegionReport, StoreReport};
 
 use super::follower_report::{self, ReplicaCycle};
 use super::traffic::TrafficMeter;

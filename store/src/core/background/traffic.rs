@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_proto::RegionId;
-use quorate_wire::placement::{RegionTraffic, TrafficCounts};
+use quorate_proto::wire::placement::{RegionTraffic, TrafficCounts};
 
 use crate::core::state::directory::LocalRegion;
 

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use quorate_engine::EngineError;
 use quorate_proto::RegionId;
-use quorate_wire::kvrpcpb::KvPair;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::kvrpcpb::KvPair;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use crate::core::format::command::CommandError;
 use crate::core::format::region_error::RegionError;

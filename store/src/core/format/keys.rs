@@ -15,9 +15,9 @@ use prost::Message;
 use quorate_engine::{Cf, Direction, EngineError, Reader, WriteBatch};
 use quorate_proto::limits::{KNOWN_VERSION, MAX_KEY_BYTES};
 use quorate_proto::memcomparable::encoded_len;
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::command::{ApplyState, RegionState, StoreIdent};
 use quorate_proto::{KeyRange, RegionId};
-use quorate_wire::command::{ApplyState, RegionState, StoreIdent};
-use quorate_wire::version::{Feature, allows};
 
 /// Format version of a data directory until [`require_version`] raises it.
 pub const FORMAT: u32 = 1;

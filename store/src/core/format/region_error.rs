@@ -4,11 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_consensus::view::LostQuorum;
-use quorate_proto::{Peer, PeerId, Region, RegionId, StoreId, Tso, key};
-use quorate_wire::errorpb;
-use quorate_wire::keys;
-use quorate_wire::metapb;
-use quorate_wire::reason;
+use quorate_proto::wire::{errorpb, metapb};
+use quorate_proto::{Peer, PeerId, Region, RegionId, StoreId, Tso, key, keys, reason};
 use thiserror::Error;
 
 /// A rejection that guarantees that the request had no effect. Sent as a response's `region_error`.

@@ -1,8 +1,8 @@
 //! The tag in a request's region id, which names the key encoding of the boundaries that the client
 //! routed with (`docs/design/routing.md#key-encodings`).
 
-use quorate_wire::kvrpcpb::Context;
-use quorate_wire::route::RouteTag;
+use quorate_proto::route::RouteTag;
+use quorate_proto::wire::kvrpcpb::Context;
 
 /// Removes the tag from the region id. `is_memcomparable` is true if the request's keys are stored
 /// in their memcomparable form.

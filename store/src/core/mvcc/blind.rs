@@ -18,7 +18,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_engine::{EngineError, WriteBatch};
 use quorate_proto::Tso;
-use quorate_wire::alignment::Alignment;
+use quorate_proto::alignment::Alignment;
 
 use super::changes::{TxnEffect, commit_one_phase};
 use super::failure::{ConflictReason, LockInfo, MvccError, TxnFailure};

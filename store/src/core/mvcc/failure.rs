@@ -3,9 +3,8 @@
 use bytes::Bytes;
 use quorate_engine::EngineError;
 use quorate_proto::limits::OutOfBounds;
-use quorate_proto::{Tso, key};
-use quorate_wire::placement::LockWait;
-use quorate_wire::reason;
+use quorate_proto::wire::placement::LockWait;
+use quorate_proto::{Tso, key, reason};
 use thiserror::Error;
 
 use super::record::Lock;

@@ -5,8 +5,9 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_engine::{Cf, EngineError};
+use quorate_proto::wire::change_feed::page::Entry;
+use quorate_proto::wire::change_feed::{Change, Position};
 use quorate_proto::{KeyRange, Tso, memcomparable};
-use quorate_wire::change_feed::{Change, Position, page::Entry};
 
 use super::failure::LockInfo;
 use super::key::{Key, key_of};

@@ -15,8 +15,8 @@
 use bytes::Bytes;
 use quorate_engine::WriteBatch;
 use quorate_proto::Tso;
-use quorate_wire::alignment::Alignment;
-use quorate_wire::kvrpcpb::ValidatedRead;
+use quorate_proto::alignment::Alignment;
+use quorate_proto::wire::kvrpcpb::ValidatedRead;
 
 use super::changes::{TxnEffect, commit_one_phase, put_lock, remove_lock};
 use super::failure::{Assertion, ConflictReason, LockInfo, MvccError, TxnFailure};

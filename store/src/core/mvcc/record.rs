@@ -13,7 +13,7 @@ use bytes::{BufMut, Bytes};
 use prost::Message;
 use quorate_engine::EngineError;
 use quorate_proto::Tso;
-use quorate_wire::command::{StoredLock, stored_lock};
+use quorate_proto::wire::command::{StoredLock, stored_lock};
 
 use crate::core::format::keys::corrupt;
 

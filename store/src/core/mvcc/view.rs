@@ -4,8 +4,8 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_engine::{Cf, Direction, EngineError, Reader};
+use quorate_proto::wire::change_feed::HistoryGap;
 use quorate_proto::{KeyRange, Tso, key};
-use quorate_wire::change_feed::HistoryGap;
 
 use super::failure::{MvccError, TxnFailure};
 use super::key::{Key, commit_ts_of};

@@ -8,8 +8,8 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use quorate_engine::{Cf, EngineError, Reader};
 use quorate_proto::KeyRange;
-use quorate_wire::consistency::ReplicaPage;
-use quorate_wire::consistency::replica_export_request::Part;
+use quorate_proto::wire::consistency::ReplicaPage;
+use quorate_proto::wire::consistency::replica_export_request::Part;
 
 use crate::core::format::value;
 use crate::core::mvcc::{Key, WriteKind, WriteRecord, key_of};

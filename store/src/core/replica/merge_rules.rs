@@ -11,9 +11,9 @@
 //! the merge and split those keys off.
 
 use quorate_consensus::members::is_joint;
+use quorate_proto::generation::MAX_RAISED;
 use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::{Epoch, KeyRange, Region};
-use quorate_wire::generation::MAX_RAISED;
 
 use crate::core::state::directory::{PendingMerge, members};
 

@@ -20,10 +20,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_engine::{Cf, Damage, Engine, EngineError, Reader, WriteBatch};
-use quorate_proto::{KeyRange, Region, RegionId, Role};
-use quorate_range_set::RangeSet;
-use quorate_wire::metapb;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::metapb;
+use quorate_proto::{KeyRange, RangeSet, Region, RegionId, Role};
 
 use super::apply::{AppliedRegion, Applier};
 use crate::core::format::keys;

@@ -17,10 +17,9 @@
 //! postpones a removal or an excision until it has.
 
 use quorate_engine::{Cf, Engine, EngineError, Reader, WriteBatch};
-use quorate_proto::{KeyRange, Region, RegionId};
-use quorate_range_set::RangeSet;
-use quorate_wire::consistency::saved_replica::State;
-use quorate_wire::peer::Envelope;
+use quorate_proto::wire::consistency::saved_replica::State;
+use quorate_proto::wire::peer::Envelope;
+use quorate_proto::{KeyRange, RangeSet, Region, RegionId};
 
 use super::snapshot::parse_state;
 use super::{quarantine, saved};

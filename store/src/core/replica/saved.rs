@@ -15,10 +15,9 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_engine::{Cf, Direction, Engine, EngineError, Reader, Visit, WriteBatch};
-use quorate_proto::{KeyRange, RegionId};
-use quorate_range_set::RangeSet;
-use quorate_wire::consistency::SavedReplica;
-use quorate_wire::consistency::saved_replica::State;
+use quorate_proto::wire::consistency::SavedReplica;
+use quorate_proto::wire::consistency::saved_replica::State;
+use quorate_proto::{KeyRange, RangeSet, RegionId};
 
 use super::apply::BATCH_BYTES;
 use crate::core::format::keys::{self, corrupt};

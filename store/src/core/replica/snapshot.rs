@@ -29,9 +29,10 @@ use quorate_consensus::api::SnapshotInstall;
 use quorate_consensus::snapshot::SnapshotSource;
 use quorate_consensus::worker::InstallOutcome;
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
-use quorate_proto::{PeerId, Region, RegionId};
-use quorate_range_set::RangeSet;
-use quorate_wire::command::{ApplyState, PeerState, RegionState, SnapshotRef, SnapshotState};
+use quorate_proto::wire::command::{
+    ApplyState, PeerState, RegionState, SnapshotRef, SnapshotState,
+};
+use quorate_proto::{PeerId, RangeSet, Region, RegionId};
 
 use super::apply::{AppliedRegion, Applier};
 use crate::core::format::keys::{self, corrupt};

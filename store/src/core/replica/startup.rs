@@ -7,8 +7,8 @@ use quorate_consensus::api::NewGroup;
 use quorate_consensus::multi_raft::has_records;
 use quorate_engine::{Engine, EngineError, WriteBatch};
 use quorate_proto::limits::INITIAL_INDEX;
+use quorate_proto::wire::command::{ApplyState, PeerState, RegionState};
 use quorate_proto::{PeerId, Region, RegionId, StoreId};
-use quorate_wire::command::{ApplyState, PeerState, RegionState};
 use thiserror::Error;
 
 use super::apply::Applier;

@@ -12,8 +12,8 @@ mod tests;
 use bytes::Bytes;
 use quorate_proto::access::AccessRole::{self, Read, Write};
 use quorate_proto::access::{AccessDenial, Permissions, Requirement};
-use quorate_wire::kvrpcpb::{self, Context};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::kvrpcpb::{self, Context};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::keyspace::{self, API_V2};
 use super::unsupported::unsupported_command;

@@ -3,10 +3,11 @@
 #![allow(clippy::useless_conversion)]
 
 use quorate_proto::access::{AccessRules, Principal, RoleGrant};
-use quorate_wire::access::RoleBindings;
-use quorate_wire::kvrpcpb::*;
-use quorate_wire::raw::{Cursor, IncrementRequest, WatchRequest};
-use quorate_wire::tikvpb::{OnceRequest, batch_commands_request::Request};
+use quorate_proto::wire::access::RoleBindings;
+use quorate_proto::wire::kvrpcpb::*;
+use quorate_proto::wire::raw::{Cursor, IncrementRequest, WatchRequest};
+use quorate_proto::wire::tikvpb::OnceRequest;
+use quorate_proto::wire::tikvpb::batch_commands_request::Request;
 
 use super::*;
 

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
+use quorate_proto::wire::kvrpcpb::{Context, ScanRequest};
 use quorate_proto::{NodeId, RegionId, StoreId};
-use quorate_wire::kvrpcpb::{Context, ScanRequest};
 
 use super::write_queue::WriteInfo;
 use super::{ClientRequest, ReadRequest};

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_proto::Peer;
 use quorate_proto::limits::MAX_KEY_BYTES;
-use quorate_wire::kvrpcpb::{ScanRequest, ScanResponse, TxnContext};
+use quorate_proto::wire::kvrpcpb::{ScanRequest, ScanResponse, TxnContext};
 
 use super::read::ReadOp;
 use super::{ReadRequest, ReadStep};

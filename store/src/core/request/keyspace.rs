@@ -4,9 +4,9 @@
 //! raw keys by their memcomparable form, so raw keys are stored in that form.
 
 use bytes::Bytes;
+use quorate_proto::wire::kvrpcpb::{Context, TxnContext, UnsafeDestroyRangeRequest};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_proto::{KeyRange, memcomparable};
-use quorate_wire::kvrpcpb::{Context, TxnContext, UnsafeDestroyRangeRequest};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::read::ReadOp;
 use super::write::{RawPair, RawWrite};

@@ -3,13 +3,12 @@
 //! To add a request, add a line to [`RequestKind`] and its gRPC method to
 //! `store/src/shell/service/tikv.rs`. Compile errors then point to the remaining places.
 
-use quorate_proto::KeyRange;
 use quorate_proto::limits::{self, MAX_OPERATION_NAME_BYTES};
-use quorate_wire::kvrpcpb::{Context, KvPair, RawBatchPutRequest, RawChecksumRequest};
-use quorate_wire::legacy;
-use quorate_wire::raw::{OperationId, WatchRequest};
-use quorate_wire::tikvpb::OnceRequest;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::kvrpcpb::{Context, KvPair, RawBatchPutRequest, RawChecksumRequest};
+use quorate_proto::wire::raw::{OperationId, WatchRequest};
+use quorate_proto::wire::tikvpb::OnceRequest;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::{KeyRange, legacy};
 
 use super::read::ReadOp;
 use super::unsupported::unsupported_command;

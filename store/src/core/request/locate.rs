@@ -1,6 +1,6 @@
 //! Serves region lookups for clients that cannot reach placement.
 
-use quorate_wire::placement::{LocateRequest, LocateResponse};
+use quorate_proto::wire::placement::{LocateRequest, LocateResponse};
 
 use crate::core::state::cluster_cache::ClusterCache;
 use crate::core::state::directory::RegionDirectory;

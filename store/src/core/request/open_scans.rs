@@ -9,10 +9,10 @@
 use bytes::Bytes;
 use quorate_proto::access::Permissions;
 use quorate_proto::limits::MAX_READ_BYTES;
+use quorate_proto::wire::kvrpcpb::KvPair;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::{KeyRange, memcomparable};
-use quorate_wire::kvrpcpb::KvPair;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::ReadRequest;
 use super::keyspace::{API_V2, KEYSPACE_BYTES};

@@ -4,7 +4,7 @@
 //! A restore marks its requests as exempt, because it would otherwise stop with half of the data.
 
 use quorate_proto::access::{AccessRole, Permissions};
-use quorate_wire::keys::KeyKind;
+use quorate_proto::keys::KeyKind;
 
 use super::ClientRequest;
 use super::keyspace::API_V2;

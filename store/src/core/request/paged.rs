@@ -11,8 +11,8 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_proto::RegionId;
 use quorate_proto::limits::{MAX_ANSWER_BYTES, MAX_BATCH_ITEMS};
-use quorate_wire::kvrpcpb::Context;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::kvrpcpb::Context;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::read::ReadOp;
 use super::{ReadRequest, RequestKind, keyspace, to_wire};

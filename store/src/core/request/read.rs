@@ -9,9 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::{self, MAX_READ_BYTES};
+use quorate_proto::wire::kvrpcpb::{Context, NamedClient, ScanRequest};
+use quorate_proto::wire::raw::OperationId;
 use quorate_proto::{KeyRange, RegionId, StoreId, Term, Tso};
-use quorate_wire::kvrpcpb::{Context, NamedClient, ScanRequest};
-use quorate_wire::raw::OperationId;
 
 use super::follower::FollowerRead;
 use super::{ClientRequest, keyspace};

@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use quorate_proto::RegionId;
-use quorate_wire::errorpb;
-use quorate_wire::kvrpcpb::{
+use quorate_proto::wire::errorpb;
+use quorate_proto::wire::kvrpcpb::{
     KeyError, KvPair, RawBatchDeleteResponse, RawBatchGetResponse, RawBatchPutResponse,
     RawBatchScanResponse, RawCasResponse, RawChecksumResponse, RawDeleteRangeResponse,
     RawDeleteResponse, RawGetKeyTtlResponse, RawGetResponse, RawPutResponse, RawScanResponse,
 };
-use quorate_wire::raw::{IncrementResponse, OperationResponse, WatchResponse};
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::raw::{IncrementResponse, OperationResponse, WatchResponse};
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::{RequestKind, txn_parse};
 use crate::core::execution::result::{RequestFailure, RequestOutput, RequestResult};

@@ -7,13 +7,12 @@
 //! the kind from the request. If the tag is wrong, it returns `epoch_not_match` with the right
 //! boundaries, before anything is read or written (`docs/design/routing.md#key-encodings`).
 
+use quorate_proto::route::RouteTag;
+use quorate_proto::wire::kvrpcpb::Context;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::{errorpb, metapb};
 use quorate_proto::{KeyRange, memcomparable};
-use quorate_wire::errorpb;
-use quorate_wire::kvrpcpb::Context;
-use quorate_wire::metapb;
-use quorate_wire::route::RouteTag;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::keyspace::API_V2;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_budgets::ClientId;
-use quorate_wire::kvrpcpb::NamedClient;
+use quorate_proto::wire::kvrpcpb::NamedClient;
 
 /// Names are cut to this length, because they reach the status and the metrics.
 const MAX_NAME_BYTES: usize = 256;

@@ -6,10 +6,9 @@
 
 use bytes::Bytes;
 use quorate_proto::access::{AccessDenial, Permissions, Requirement};
+use quorate_proto::wire::kvrpcpb::{SplitRegionRequest, SplitRegionResponse};
+use quorate_proto::wire::{errorpb, metapb};
 use quorate_proto::{Region, memcomparable};
-use quorate_wire::errorpb;
-use quorate_wire::kvrpcpb::{SplitRegionRequest, SplitRegionResponse};
-use quorate_wire::metapb;
 
 use super::{keyspace, route};
 use crate::core::format::region_error::RegionError;

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::limits::{MAX_READ_BYTES, check_bound};
+use quorate_proto::wire::errorpb;
+use quorate_proto::wire::kvrpcpb::{IsolationLevel, KeyError, KvPair, TxnContext};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::{KeyRange, Tso};
-use quorate_wire::errorpb;
-use quorate_wire::kvrpcpb::{IsolationLevel, KeyError, KvPair, TxnContext};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::follower::FollowerRead;
 use super::read::ReadOp;
@@ -253,7 +253,7 @@ pub(super) fn error_response(
     });
     macro_rules! response {
         ($kind:ident $($field:ident: $value:expr),*) => {{
-            let mut response = Box::<quorate_wire::kvrpcpb::$kind>::default();
+            let mut response = Box::<quorate_proto::wire::kvrpcpb::$kind>::default();
             response.region_error = region_error;
             $(response.$field = $value;)*
             response

@@ -4,9 +4,9 @@
 //! each unsupported command that an application can send with that client gets an error, in the
 //! matching response type.
 
-use quorate_wire::kvrpcpb::{UnsupportedCoprocessorResponse, UnsupportedResponse};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::kvrpcpb::{UnsupportedCoprocessorResponse, UnsupportedResponse};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::response::final_error;
 

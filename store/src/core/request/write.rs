@@ -4,11 +4,12 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bytes::Bytes;
 use quorate_proto::limits::{self, MAX_BATCH_ITEMS};
-use quorate_wire::command::{Command, Expected, Increment, Write, command::Raw};
-use quorate_wire::kvrpcpb::Context;
-use quorate_wire::raw::{Cursor, OperationId};
-use quorate_wire::reason;
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::reason;
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::command::command::Raw;
+use quorate_proto::wire::command::{Command, Expected, Increment, Write};
+use quorate_proto::wire::kvrpcpb::Context;
+use quorate_proto::wire::raw::{Cursor, OperationId};
 
 use super::keyspace;
 use super::write_queue::SMALL_WRITE_BYTES;

@@ -10,13 +10,11 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
-use quorate_proto::{NodeId, RegionId};
-use quorate_range_set::RangeSet;
-use quorate_wire::metapb;
-use quorate_wire::pdpb;
-use quorate_wire::placement::{JoinResponse, QuotaList, StoreOrders};
-use quorate_wire::recovery::StoreSurvey;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement::{JoinResponse, QuotaList, StoreOrders};
+use quorate_proto::wire::recovery::StoreSurvey;
+use quorate_proto::wire::{metapb, pdpb};
+use quorate_proto::{NodeId, RangeSet, RegionId};
 
 use super::directory::RegionDirectory;
 use crate::core::format::keys;

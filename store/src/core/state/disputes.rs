@@ -11,9 +11,8 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use prost::Message as _;
 use quorate_engine::{Cf, Engine, EngineError, Reader, WriteBatch};
-use quorate_proto::KeyRange;
-use quorate_range_set::RangeSet;
-use quorate_wire::command::KnownDisputes;
+use quorate_proto::wire::command::KnownDisputes;
+use quorate_proto::{KeyRange, RangeSet};
 
 use crate::core::format::keys::corrupt;
 

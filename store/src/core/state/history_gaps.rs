@@ -10,8 +10,9 @@
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_proto::{KeyRange, memcomparable, region::lower_end};
-use quorate_wire::change_feed::HistoryGap;
+use quorate_proto::region::lower_end;
+use quorate_proto::wire::change_feed::HistoryGap;
+use quorate_proto::{KeyRange, memcomparable};
 
 /// The `until_ts` of an open gap.
 pub(in crate::core) const OPEN: u64 = u64::MAX;

@@ -8,11 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::RwLock;
 use prost::Message as _;
 use quorate_engine::{Cf, Engine, EngineError, Reader, WriteBatch};
-use quorate_proto::KeyRange;
-use quorate_range_set::RangeSet;
-use quorate_wire::placement::{Quota, QuotaList};
-use quorate_wire::quota::Measure;
-use quorate_wire::{quota, reason};
+use quorate_proto::quota::{self, Measure};
+use quorate_proto::wire::placement::{Quota, QuotaList};
+use quorate_proto::{KeyRange, RangeSet, reason};
 
 use crate::core::format::keys::corrupt;
 

@@ -9,9 +9,9 @@ use quorate_consensus::shell::clock;
 use quorate_consensus::shell::consistency::{CheckHost, ConsistencyService, LocalChecks};
 use quorate_consensus::snapshot::SnapshotSource;
 use quorate_engine::EngineError;
+use quorate_proto::wire::consistency::StateChecksum;
+use quorate_proto::wire::placement::CheckFinding;
 use quorate_proto::{KeyRange, NodeId, PeerId, RegionId};
-use quorate_wire::consistency::StateChecksum;
-use quorate_wire::placement::CheckFinding;
 
 use crate::core::Applier;
 use crate::core::execution::result::RequestFailure;

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use quorate_server::{processor_time, resident_bytes};
-use quorate_wire::placement::performance_server::{Performance, PerformanceServer};
-use quorate_wire::placement::{
+use quorate_proto::wire::placement::performance_server::{Performance, PerformanceServer};
+use quorate_proto::wire::placement::{
     LatencyBucket, PerformanceRequest, PerformanceSample, RequestTotals, SlowRequestList,
 };
+use quorate_server::{processor_time, resident_bytes};
 use tonic::{Request, Response, Status};
 
 use super::status_pages;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::StoreId;
+use quorate_proto::wire::placement::ReadinessRequest;
 use quorate_server::status::RaftStart;
-use quorate_wire::placement::ReadinessRequest;
 use tokio::sync::Mutex;
 
 use crate::shell::cluster::PlacementHandle;

@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering;
 use quorate_consensus::shell::{Node, clock};
 use quorate_engine::{Engine, EngineError};
 use quorate_proto::limits::MAX_RECOVERY_BYTES;
-use quorate_wire::recovery::store_recovery_server::{StoreRecovery, StoreRecoveryServer};
-use quorate_wire::recovery::{
+use quorate_proto::wire::recovery::store_recovery_server::{StoreRecovery, StoreRecoveryServer};
+use quorate_proto::wire::recovery::{
     FenceRequest, RecoveryDone, RecoveryOrder, StoreSurvey, SurveyRequest,
 };
 use tonic::{Request, Response, Status};

@@ -9,13 +9,13 @@ use std::time::Duration;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use quorate_consensus::shell::clock;
 use quorate_engine::{Engine, Reader};
-use quorate_proto::{KeyRange, RegionId};
-use quorate_wire::consistency::replica_export_request::Part;
-use quorate_wire::consistency::replicas_server::{Replicas, ReplicasServer};
-use quorate_wire::consistency::{
+use quorate_proto::wire::consistency::replica_export_request::Part;
+use quorate_proto::wire::consistency::replicas_server::{Replicas, ReplicasServer};
+use quorate_proto::wire::consistency::{
     DiscardSavedResponse, ListSavedRequest, ReplicaExportRequest, ReplicaPage, SavedExportRequest,
     SavedReplica, SavedReplicas,
 };
+use quorate_proto::{KeyRange, RegionId};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::spawn_blocking;

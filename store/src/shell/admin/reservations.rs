@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use quorate_consensus::shell::clock;
-use quorate_wire::placement::reservations_server::{Reservations, ReservationsServer};
-use quorate_wire::placement::{
+use quorate_proto::wire::placement::reservations_server::{Reservations, ReservationsServer};
+use quorate_proto::wire::placement::{
     EndReservationsRequest, EndReservationsResponse, ListReservationsRequest,
     ListReservationsResponse,
 };

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use quorate_consensus::shell::Node;
 use quorate_engine::RocksEngine;
+use quorate_proto::wire::placement::ProcessId;
 use quorate_server::EventSink;
 use quorate_server::config::{ConfigSource, ConfigTarget};
-use quorate_wire::placement::ProcessId;
 use tokio::sync::watch;
 
 use crate::config::{DEFAULT_SLOW_REQUEST_MS, SplitConfig, StoreConfig};

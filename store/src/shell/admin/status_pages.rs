@@ -8,11 +8,11 @@ use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use quorate_engine::Engine;
 use quorate_proto::key;
+use quorate_proto::keys::TypedKey;
 use quorate_proto::text::plural;
 use quorate_server::build_info;
 use quorate_server::metrics::Exposition;
 use quorate_server::status::StatusPages;
-use quorate_wire::keys::TypedKey;
 use serde_json::{Value, json};
 
 use super::readiness::Readiness;

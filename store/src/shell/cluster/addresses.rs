@@ -7,9 +7,9 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 use quorate_consensus::shell::AddressResolver;
 use quorate_engine::EngineError;
+use quorate_proto::identity::Recipient;
 use quorate_proto::tls::Dialer;
 use quorate_proto::{NodeId, StoreId};
-use quorate_wire::identity::Recipient;
 
 use crate::core::state::cluster_cache::ClusterCache;
 use crate::shell::process::identity::StoreIdentity;

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_consensus::shell::AddressResolver as _;
+use quorate_proto::wire::kvrpcpb::{ScanRequest, ScanResponse};
+use quorate_proto::wire::tikvpb::tikv_client::TikvClient;
 use quorate_proto::{StoreId, tls};
-use quorate_wire::kvrpcpb::{ScanRequest, ScanResponse};
-use quorate_wire::tikvpb::tikv_client::TikvClient;
 use tonic::transport::Channel;
 
 use super::addresses::AddressBook;

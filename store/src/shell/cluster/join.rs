@@ -9,9 +9,9 @@ use quorate_client::PlacementClient;
 use quorate_engine::Engine;
 use quorate_proto::Region;
 use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::wire::metapb::StoreLabel;
+use quorate_proto::wire::placement::{JoinRequest, JoinResponse};
 use quorate_server::security::Security;
-use quorate_wire::metapb::StoreLabel;
-use quorate_wire::placement::{JoinRequest, JoinResponse};
 
 use super::addresses::AddressBook;
 use super::{is_permanent, wait};

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use quorate_wire::placement::locator_server::{Locator, LocatorServer};
-use quorate_wire::placement::{LocateRequest, LocateResponse};
+use quorate_proto::wire::placement::locator_server::{Locator, LocatorServer};
+use quorate_proto::wire::placement::{LocateRequest, LocateResponse};
 use tonic::{Request, Response, Status};
 
 use super::addresses::AddressBook;

@@ -20,9 +20,9 @@ use futures::future::BoxFuture;
 use quorate_client::{Client, ClientOptions, Error, PlacementClient, PlacementOptions};
 use quorate_consensus::shell::{AddressResolver as _, clock};
 use quorate_proto::backoff::Backoff;
+use quorate_proto::wire::kvrpcpb::{LockInfo, ScanRequest, ScanResponse};
+use quorate_proto::wire::placement::{RawClientReport, SplitRegionRequest};
 use quorate_proto::{KeyRange, Region, StoreId, Tso};
-use quorate_wire::kvrpcpb::{LockInfo, ScanRequest, ScanResponse};
-use quorate_wire::placement::{RawClientReport, SplitRegionRequest};
 use tokio::sync::OnceCell;
 
 use self::addresses::AddressBook;

@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use quorate_proto::wire::kvrpcpb::{LockInfo, ScanRequest, ScanResponse};
 use quorate_proto::{Region, StoreId, Tso};
-use quorate_wire::kvrpcpb::{LockInfo, ScanRequest, ScanResponse};
 
 use crate::core::mvcc::WaitFor;
 

@@ -20,9 +20,9 @@ use quorate_consensus::shell::{
     next_history,
 };
 use quorate_engine::{Cf, EngineError, WriteBatch};
-use quorate_wire::identity::Recipient;
-use quorate_wire::placement::witness_client::WitnessClient;
-use quorate_wire::placement::{ConditionReport, ObserveRequest};
+use quorate_proto::identity::Recipient;
+use quorate_proto::wire::placement::witness_client::WitnessClient;
+use quorate_proto::wire::placement::{ConditionReport, ObserveRequest};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Status};

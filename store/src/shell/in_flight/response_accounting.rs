@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use quorate_proto::RegionId;
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_READ_BYTES, PAIR_OVERHEAD};
-use quorate_wire::kvrpcpb::{KeyError, KvPair, LockInfo};
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::kvrpcpb::{KeyError, KvPair, LockInfo};
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::budget::{InFlight, MemoryPermit, ResponseQuota};
 use crate::core::RegionError;

@@ -5,9 +5,9 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::Path;
 
 use quorate_engine::{Engine, EngineError, WriteBatch};
+use quorate_proto::wire::command::StoreIdent;
+use quorate_proto::wire::placement::JoinResponse;
 use quorate_proto::{Region, StoreId};
-use quorate_wire::command::StoreIdent;
-use quorate_wire::placement::JoinResponse;
 
 use crate::core::format::keys;
 use crate::error::StoreError;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use quorate_engine::{Engine, MemoryEngine, WriteBatch};
 use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::wire::command::StoreIdent;
+use quorate_proto::wire::placement::JoinResponse;
 use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId};
-use quorate_wire::command::StoreIdent;
-use quorate_wire::placement::JoinResponse;
 
 use super::StoreIdentity;
 use crate::core::Applier;

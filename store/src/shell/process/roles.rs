@@ -10,8 +10,8 @@ use std::sync::Arc;
 use prost::Message as _;
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::access::AccessRules;
+use quorate_proto::wire::access::RoleBindings;
 use quorate_server::security::Security;
-use quorate_wire::access::RoleBindings;
 
 /// The key of the role bindings in [`Cf::Meta`].
 const GRANTS_KEY: &[u8] = b"grants";

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
 use quorate_engine::{Cf, Engine, RocksEngine, RocksOptions, WriteBatch};
-use quorate_wire::kvrpcpb::RawBatchGetRequest;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::kvrpcpb::RawBatchGetRequest;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::testing::{LEFT, TestStore, ask, context, get as get_key, put};
 use crate::config::StoreLimitsConfig;

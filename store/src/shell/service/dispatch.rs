@@ -8,8 +8,8 @@ use std::sync::Arc;
 use quorate_consensus::shell::clock;
 use quorate_consensus::time::Instant;
 use quorate_proto::RegionId;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_server::listen::LivePermissions;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::RequestHandler;
 use crate::core::execution::result::{RequestFailure, RequestOutput, RequestResult};

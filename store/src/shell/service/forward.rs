@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use quorate_proto::forwarding::FORWARD_TO;
+use quorate_proto::version::Feature;
 use quorate_server::forward::{
     ForwardingPolicy, TIKV_FORWARDED_HOST, Upstream, Upstreams, require_version, take_target,
 };
 use quorate_server::identity::check_recipient;
 use quorate_server::listen::Caller;
-use quorate_wire::version::Feature;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::Request;

@@ -5,11 +5,11 @@ use std::time::Duration;
 use futures::{SinkExt, StreamExt};
 use quorate_proto::StoreId;
 use quorate_proto::limits::MAX_ANSWER_BYTES;
-use quorate_wire::kvrpcpb::{RawBatchGetRequest, RawPutResponse};
-use quorate_wire::tikvpb::batch_commands_request::Request;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
-use quorate_wire::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsRequest};
+use quorate_proto::wire::kvrpcpb::{RawBatchGetRequest, RawPutResponse};
+use quorate_proto::wire::tikvpb::batch_commands_request::Request;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsRequest};
 use tonic::Code;
 
 use super::StreamShutdown;

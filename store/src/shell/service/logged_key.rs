@@ -1,7 +1,7 @@
 //! The key that identifies a request in the slow-request log.
 
 use quorate_proto::key;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 /// Maximum number of key bytes that are logged. Longer keys are truncated.
 const MAX_BYTES: usize = 47;

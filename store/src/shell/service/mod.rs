@@ -51,10 +51,10 @@ use parking_lot::Mutex;
 use quorate_consensus::shell::clock;
 use quorate_engine::Engine;
 use quorate_proto::RegionId;
+use quorate_proto::wire::tikvpb::BatchCommandsEmptyResponse;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_server::listen::LivePermissions;
-use quorate_wire::tikvpb::BatchCommandsEmptyResponse;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use tokio::runtime::Handle;
 
 use crate::config::StoreLimitsConfig;

@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
+use quorate_proto::wire::kvrpcpb::{SplitRegionRequest, SplitRegionResponse};
 use quorate_server::listen::Caller;
-use quorate_wire::kvrpcpb::{SplitRegionRequest, SplitRegionResponse};
 use tokio::sync::Semaphore;
 
 use super::RequestHandler;

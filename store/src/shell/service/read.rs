@@ -10,7 +10,7 @@ use quorate_consensus::shell::clock;
 use quorate_consensus::time::Instant;
 use quorate_engine::{EngineError, MAX_NONBLOCKING_BYTES};
 use quorate_proto::StoreId;
-use quorate_wire::kvrpcpb::ScanRequest;
+use quorate_proto::wire::kvrpcpb::ScanRequest;
 
 use super::RequestHandler;
 use super::dispatch::RequestProgress;

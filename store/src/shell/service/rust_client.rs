@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use quorate_consensus::shell::clock;
 use quorate_proto::Tso;
-use quorate_server::listen::LivePermissions;
-use quorate_wire::kvrpcpb::{
+use quorate_proto::wire::kvrpcpb::{
     CheckTxnStatusRequest, CheckTxnStatusResponse, KeyError, LockInfo, ScanLockRequest,
 };
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_server::listen::LivePermissions;
 use tonic::Request;
 
 use super::RequestHandler;

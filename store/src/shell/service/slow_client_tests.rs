@@ -6,10 +6,10 @@ use futures::future::join_all;
 use futures::stream::select_all;
 use futures::{FutureExt, StreamExt};
 use quorate_consensus::shell::clock;
-use quorate_wire::kvrpcpb::atomic_write::{Condition, Update};
-use quorate_wire::kvrpcpb::{AtomicWrite, RawCasRequest};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::kvrpcpb::atomic_write::{Condition, Update};
+use quorate_proto::wire::kvrpcpb::{AtomicWrite, RawCasRequest};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::testing::{LEFT, TestStore, ask, context, get, put, scan};
 use super::transactions_tests as txn;

@@ -16,9 +16,9 @@ use quorate_consensus::time::Instant;
 use quorate_proto::access::Principal;
 use quorate_proto::rate_limit::{Rate, TokenBucket};
 use quorate_proto::tls::NODE_NAME;
+use quorate_proto::wire::placement::{SlowRequest, StageTime};
 use quorate_proto::{RegionId, StoreId};
 use quorate_server::listen::Caller;
-use quorate_wire::placement::{SlowRequest, StageTime};
 
 use super::RequestHandler;
 use super::logged_key::{LoggedKey, log_field};
@@ -269,7 +269,7 @@ impl LineLimiter {
 
 #[cfg(test)]
 mod tests {
-    use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+    use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
     use super::*;
 

@@ -33,15 +33,15 @@ use quorate_consensus::shell::clock;
 use quorate_consensus::time::Instant;
 use quorate_proto::RegionId;
 use quorate_proto::limits::MAX_ANSWER_BYTES;
-use quorate_server::listen::LivePermissions;
-use quorate_wire::tikvpb::batch_commands_request::Request;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::Response as WireResponse;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
-use quorate_wire::tikvpb::{
+use quorate_proto::wire::tikvpb::batch_commands_request::Request;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::Response as WireResponse;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::tikvpb::{
     BatchCommandsEmptyRequest, BatchCommandsEmptyResponse, BatchCommandsRequest,
     BatchCommandsResponse,
 };
+use quorate_server::listen::LivePermissions;
 use slotmap::SlotMap;
 use tonic::Status;
 

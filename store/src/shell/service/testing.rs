@@ -18,16 +18,15 @@ use quorate_consensus::shell::clock;
 use quorate_consensus::worker::StateMachine;
 use quorate_engine::{Engine, MemoryEngine};
 use quorate_proto::limits::{INITIAL_INDEX, KNOWN_VERSION};
+use quorate_proto::wire::command::Command;
+use quorate_proto::wire::kvrpcpb::{self, LockInfo};
+use quorate_proto::wire::metapb;
+use quorate_proto::wire::tikvpb::BatchCommandsRequest;
+use quorate_proto::wire::tikvpb::batch_commands_request::Request;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_proto::{
     Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Role, StoreId, Term, Tso,
 };
-use quorate_wire::command::Command;
-use quorate_wire::kvrpcpb;
-use quorate_wire::kvrpcpb::LockInfo;
-use quorate_wire::metapb;
-use quorate_wire::tikvpb::BatchCommandsRequest;
-use quorate_wire::tikvpb::batch_commands_request::Request;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use tonic::Status;
 
 use super::{BatchStream, HandlerDeps, RequestHandler};
@@ -191,8 +190,8 @@ impl ClusterServices for FakeCluster {
     fn read_barrier(
         &self,
         _: StoreId,
-        _: quorate_wire::kvrpcpb::ScanRequest,
-    ) -> BoxFuture<'_, Option<quorate_wire::kvrpcpb::ScanResponse>> {
+        _: quorate_proto::wire::kvrpcpb::ScanRequest,
+    ) -> BoxFuture<'_, Option<quorate_proto::wire::kvrpcpb::ScanResponse>> {
         Box::pin(std::future::ready(None))
     }
 }

@@ -5,12 +5,12 @@ use quorate_consensus::api::RaftRefusal;
 use quorate_consensus::members::MembersRefusal;
 use quorate_consensus::view::LostQuorum;
 use quorate_proto::limits::{LARGE_SINCE, MAX_KEY_BYTES, MAX_VALUE_BYTES, SizeLimits};
+use quorate_proto::wire::kvrpcpb::*;
+use quorate_proto::wire::tikvpb::batch_commands_request::Request;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use quorate_proto::{NodeId, PeerId, StoreId};
-use quorate_wire::kvrpcpb::*;
-use quorate_wire::tikvpb::batch_commands_request::Request;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
-use quorate_wire::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use tonic::Status;
 
 use super::stream::BatchStream;

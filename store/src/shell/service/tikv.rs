@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use quorate_proto::access::AccessRole;
+use quorate_proto::identity::UPTIME_HEADER;
 use quorate_proto::limits::BACKGROUND_PERCENT;
+use quorate_proto::wire::kvrpcpb::*;
+use quorate_proto::wire::tikvpb::BatchCommandsRequest;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::tikvpb::tikv_server::Tikv;
 use quorate_server::inbound::RequestStream;
 use quorate_server::listen::{Caller, LivePermissions};
-use quorate_wire::identity::UPTIME_HEADER;
-use quorate_wire::kvrpcpb::*;
-use quorate_wire::tikvpb::BatchCommandsRequest;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
-use quorate_wire::tikvpb::tikv_server::Tikv;
 use tonic::{Request, Response as Reply, Status, Streaming};
 
 use super::RequestHandler;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use futures::{FutureExt, StreamExt};
 use quorate_engine::{RocksEngine, RocksOptions};
-use quorate_wire::kvrpcpb::{KvPair, RawBatchDeleteRequest, RawBatchPutRequest};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::kvrpcpb::{KvPair, RawBatchDeleteRequest, RawBatchPutRequest};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::testing::{LEFT, TestStore, ask, context, scan};
 use crate::config::StoreLimitsConfig;

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_proto::wire::errorpb;
+use quorate_proto::wire::kvrpcpb::*;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::{RegionId, StoreId, memcomparable};
-use quorate_wire::errorpb;
-use quorate_wire::kvrpcpb::*;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::testing::{LEFT, RIGHT, TestStore, context};
 use crate::config::StoreLimitsConfig;

@@ -2,12 +2,12 @@
 
 use quorate_consensus::liveness::pressure::Pressure;
 use quorate_consensus::shell::clock;
+use quorate_proto::wire::raw::OperationId;
+use quorate_proto::wire::tikvpb::batch_commands_request::Request;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::tikvpb::{BatchCommandsRequest, OnceRequest};
 use quorate_proto::{NodeId, StoreId};
-use quorate_wire::raw::OperationId;
-use quorate_wire::tikvpb::batch_commands_request::Request;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
-use quorate_wire::tikvpb::{BatchCommandsRequest, OnceRequest};
 
 use super::testing::{LEFT, TestStore, ask, get, put};
 use super::tests::{Client, put_response};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use quorate_consensus::shell::Monitor;
-use quorate_wire::placement::ConditionReport;
+use quorate_proto::wire::placement::ConditionReport;
 
 use super::driver::AgentDriver;
 use crate::config::StoreConfig;

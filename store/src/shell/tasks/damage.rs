@@ -10,8 +10,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_consensus::shell::Node;
 use quorate_engine::{Engine, EngineError, space};
+use quorate_proto::wire::placement::incident::Level;
 use quorate_proto::{KeyRange, PeerId, RegionId};
-use quorate_wire::placement::incident::Level;
 
 use super::driver::AgentDriver;
 use crate::core::replica::quarantine::{

@@ -16,8 +16,8 @@ use parking_lot::Mutex;
 use quorate_consensus::shell::clock;
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::DiskLoad;
-use quorate_wire::placement::DiskLatencyReport;
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::placement::DiskLatencyReport;
 use tokio::time::MissedTickBehavior;
 
 use super::driver::AgentDriver;

@@ -9,8 +9,8 @@ use quorate_consensus::api::{LeaderChange, OutgoingMessage, Reply, UnknownPeer};
 use quorate_consensus::shell::{RaftCallbacks, RecentSyncs};
 use quorate_consensus::time::Instant;
 use quorate_engine::Reader;
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{KeyRange, NodeId, RegionId};
-use quorate_wire::peer::Envelope;
 use tokio::sync::{Notify, mpsc};
 
 use crate::core::RegionDirectory;

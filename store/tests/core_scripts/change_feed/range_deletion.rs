@@ -2,11 +2,12 @@
 
 use prost::Message as _;
 use quorate_proto::limits::KEPT_HISTORY_SINCE;
+use quorate_proto::wire::command::Command;
+use quorate_proto::wire::command::command::Raw;
+use quorate_proto::wire::kvrpcpb::DeleteRangeRequest;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_store::core::execution::result::RequestOutput;
 use quorate_store::core::state::journal::watch_log::RETENTION_MS;
-use quorate_wire::command::{Command, command::Raw};
-use quorate_wire::kvrpcpb::DeleteRangeRequest;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::*;
 

@@ -7,6 +7,7 @@ use quorate_consensus::api::SnapshotInstall;
 use quorate_consensus::time::Instant;
 use quorate_engine::{Cf, Engine as _, WriteBatch};
 use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::wire::change_feed::read_response::Result as ReadResult;
 use quorate_proto::{KeyRange, RegionId, Term, Tso, memcomparable};
 use quorate_store::core::ApplyResponse;
 use quorate_store::core::ReadMode;
@@ -14,7 +15,6 @@ use quorate_store::core::execution::change_feed::{ChangeFeeds, FeedLimits};
 use quorate_store::core::execution::txn_scheduler::TxnRuntime;
 use quorate_store::core::format::command;
 use quorate_store::core::state::commit_log;
-use quorate_wire::change_feed::read_response::Result as ReadResult;
 
 use super::raise_safe_point;
 use crate::disk::Disk;

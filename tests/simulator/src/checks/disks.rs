@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_engine::{Cf, MemoryEngine, Reader};
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, NodeId, PeerId, Region, RegionId};
 use quorate_store::core::format::keys;
-use quorate_wire::peer::Envelope;
 use raft::eraftpb::MessageType;
 
 use super::Checks;

@@ -1,9 +1,9 @@
 //! Checks that a snapshot's Raft configuration matches its region descriptor.
 
 use quorate_consensus::members::{GroupMember, conf_of};
+use quorate_proto::wire::peer::{Envelope, SnapshotMeta};
 use quorate_proto::{NodeId, Peer, Region};
 use quorate_store::core::replica::snapshot::parse_state;
-use quorate_wire::peer::{Envelope, SnapshotMeta};
 
 use super::Checks;
 

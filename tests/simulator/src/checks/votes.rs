@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::NodeId;
-use quorate_wire::peer::Envelope;
+use quorate_proto::wire::peer::Envelope;
 use raft::eraftpb::MessageType;
 
 use super::Checks;

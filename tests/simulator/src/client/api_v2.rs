@@ -5,8 +5,8 @@
 
 use bytes::Bytes;
 use quorate_proto::memcomparable;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 /// The mode and id of the workload's keyspace.
 pub(crate) const KEYSPACE: &[u8] = b"r\0\0\x01";

@@ -11,12 +11,12 @@ use futures::future::{BoxFuture, pending};
 use parking_lot::Mutex;
 use quorate_client::simulation::{self, Environment, SendError, TxnLimits};
 use quorate_client::{Client, ClientOptions, Error, Isolation, RegionInfo, Result};
+use quorate_proto::wire::change_feed::read_response::Result as ReadResult;
+use quorate_proto::wire::change_feed::{ReadRequest, Retry, WaitRequest};
+use quorate_proto::wire::placement::{LocateRequest, LocateResponse};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::{StoreId, Tso};
-use quorate_wire::change_feed::read_response::Result as ReadResult;
-use quorate_wire::change_feed::{ReadRequest, Retry, WaitRequest};
-use quorate_wire::placement::{LocateRequest, LocateResponse};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::api_v2;
 use super::host::{IoRequest, REQUEST_TIMEOUT, SimHandle};

@@ -9,12 +9,12 @@ use futures::executor::LocalPool;
 use futures::future::BoxFuture;
 use futures::task::LocalSpawnExt;
 use parking_lot::{Mutex, MutexGuard};
+use quorate_proto::wire::change_feed::{ReadRequest, WaitRequest};
+use quorate_proto::wire::placement::LocateRequest;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_proto::{NodeId, StoreId};
 use quorate_tests::change_feed::FeedLog;
 use quorate_tests::snapshot_isolation::Transaction;
-use quorate_wire::change_feed::{ReadRequest, WaitRequest};
-use quorate_wire::placement::LocateRequest;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use rand::rngs::SmallRng;
 
 use crate::api_mutants;

@@ -1,8 +1,8 @@
 //! Alters the requests of a serializable client: to let readers push its commits, and for the
 //! mutants of validation.
 
-use quorate_wire::kvrpcpb::{IsolationLevel, TxnContext};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::kvrpcpb::{IsolationLevel, TxnContext};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::host::SimHandle;
 use crate::mutant::Mutant;

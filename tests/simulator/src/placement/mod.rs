@@ -30,8 +30,8 @@ use quorate_placement::core::replicated::settings::{
 };
 use quorate_placement::core::replicated::state::ClusterState;
 use quorate_placement::core::scheduling::checker::Checker;
+use quorate_proto::wire::placement as wire;
 use quorate_proto::{LogIndex, NodeId, PeerId, Role, StoreId};
-use quorate_wire::placement as wire;
 
 use self::requests::PendingCall;
 pub(crate) use self::requests::joining_member;

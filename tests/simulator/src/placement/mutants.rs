@@ -6,10 +6,10 @@ use quorate_placement::core::changes::lifecycle::{MemberIntent, MemberState};
 use quorate_placement::core::cluster::stores::{PersistedStoreState, StoreInfo};
 use quorate_placement::core::driver::PlacementRefusal;
 use quorate_placement::core::replicated::command::{Command, Plan};
+use quorate_proto::wire::placement::StoreOrders;
+use quorate_proto::wire::placement::change_peers_step::Change;
+use quorate_proto::wire::placement::order::Step;
 use quorate_proto::{PeerId, RegionId, StoreId};
-use quorate_wire::placement::StoreOrders;
-use quorate_wire::placement::change_peers_step::Change;
-use quorate_wire::placement::order::Step;
 
 use super::{MemberRole, PlacementWaiter};
 use crate::cx::SimContext;

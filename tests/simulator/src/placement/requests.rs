@@ -13,9 +13,8 @@ use quorate_placement::core::driver::{
 };
 use quorate_placement::core::leader::oracle::ClockReading;
 use quorate_placement::core::replicated::state::ClusterState;
+use quorate_proto::wire::{pdpb, placement as wire, recovery};
 use quorate_proto::{NodeId, Peer, Region};
-use quorate_wire::pdpb;
-use quorate_wire::{placement as wire, recovery};
 
 use super::{address, member_at};
 use crate::cx::SimContext;

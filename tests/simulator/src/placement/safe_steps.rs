@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 
 use quorate_placement::core::changes::lifecycle::LearnerPurpose;
 use quorate_placement::core::scheduling::checker::{replica, rescue};
+use quorate_proto::wire::placement::change_peers_step::Change;
+use quorate_proto::wire::placement::{Order, order};
 use quorate_proto::{PeerId, Region, RegionId};
 use quorate_tests::end_state::{self, Replicas, Rule, Step};
-use quorate_wire::placement::change_peers_step::Change;
-use quorate_wire::placement::{Order, order};
 
 use super::MemberRole;
 use crate::cx::SimContext;

@@ -13,8 +13,8 @@ use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{ApplyOutcome, Environment, InstallOutcome, StateMachine};
 use quorate_engine::{Engine, EngineError, WriteBatch};
 use quorate_placement::core::driver::DriverEvent;
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, PeerId, RegionId, Role};
-use quorate_wire::peer::Envelope;
 use raft::eraftpb::MessageType;
 
 use super::Process;

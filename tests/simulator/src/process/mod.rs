@@ -31,9 +31,9 @@ use quorate_consensus::worker::{
     DiskLimits, PLACEMENT_HANG_TIMEOUT, STORE_HANG_TIMEOUT, Worker, WorkerMsg, worker_index,
 };
 use quorate_engine::{Engine, EngineError, MemoryEngine};
+use quorate_proto::wire::peer::{Beat, Envelope};
 use quorate_proto::{NodeId, PeerId, RegionId};
 use quorate_store::core::background::agent::admit_snapshot;
-use quorate_wire::peer::{Beat, Envelope};
 use raft::eraftpb::MessageType;
 
 use self::device::Device;

@@ -11,7 +11,7 @@ use quorate_consensus::time::Instant;
 use quorate_engine::{Engine, EngineError, MemoryEngine};
 use quorate_proto::NodeId;
 use quorate_proto::rate_limit::ByteLimiter;
-use quorate_wire::peer::{Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
+use quorate_proto::wire::peer::{Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
 
 use super::Process;
 use super::snapshot_stream::ReorderBuffer;

@@ -12,8 +12,8 @@ use quorate_consensus::snapshot::{
 use quorate_consensus::worker::WorkerMsg;
 use quorate_engine::{Cf, Direction, EngineError};
 use quorate_proto::rate_limit::ByteLimiter;
+use quorate_proto::wire::peer::{SnapshotAnswer, SnapshotChunk};
 use quorate_proto::{KeyRange, LogIndex, NodeId};
-use quorate_wire::peer::{SnapshotAnswer, SnapshotChunk};
 
 use super::Process;
 use super::snapshot_stream::ReorderBuffer;

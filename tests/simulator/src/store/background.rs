@@ -13,6 +13,7 @@ use quorate_engine::{Cf, Engine as _, WriteBatch};
 use quorate_placement::core::driver::RefusalKind;
 use quorate_placement::core::replicated::command::StoreJoinRequest;
 use quorate_proto::backoff::Backoff;
+use quorate_proto::wire::placement::{JoinRequest, JoinResponse, StoreOrders, StoreReport};
 use quorate_proto::{NodeId, RegionId, StoreId};
 use quorate_store::core::background::agent::{
     AgentEffect, AgentEvent, AgentOptions, merged_response,
@@ -21,7 +22,6 @@ use quorate_store::core::background::split;
 use quorate_store::core::replica::saved;
 use quorate_store::core::state::quotas;
 use quorate_store::identity::{StoreIdentity, bootstrap_regions};
-use quorate_wire::placement::{JoinRequest, JoinResponse, StoreOrders, StoreReport};
 
 use super::{StoreRole, mutants};
 use crate::clock::WALL_MS;

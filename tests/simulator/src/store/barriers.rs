@@ -3,11 +3,11 @@
 //! in flight.
 
 use quorate_proto::StoreId;
+use quorate_proto::wire::kvrpcpb::{ScanRequest, ScanResponse};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_store::core::execution::result::RequestFailure;
 use quorate_store::core::request::to_wire;
-use quorate_wire::kvrpcpb::{ScanRequest, ScanResponse};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::StoreRole;
 use super::reading::PendingRead;

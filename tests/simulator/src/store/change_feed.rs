@@ -7,14 +7,14 @@ use std::task::Waker;
 
 use quorate_consensus::api::RaftEvent;
 use quorate_engine::EngineError;
+use quorate_proto::wire::change_feed::read_request::PushedTxn;
+use quorate_proto::wire::change_feed::read_response::Result as ReadResult;
+use quorate_proto::wire::change_feed::{Position, ReadRequest, Retry, WaitRequest};
 use quorate_proto::{KeyRange, NodeId, RegionId, Tso};
 use quorate_store::core::ReadMode;
 use quorate_store::core::execution::change_feed::{FeedLimits, FeedRead};
 use quorate_store::core::execution::txn_scheduler::TxnRuntime;
 use quorate_store::core::mvcc::{MvccReader, scan_locks};
-use quorate_wire::change_feed::read_request::PushedTxn;
-use quorate_wire::change_feed::read_response::Result as ReadResult;
-use quorate_wire::change_feed::{Position, ReadRequest, Retry, WaitRequest};
 
 use super::StoreRole;
 use super::serving::ServingJob;

@@ -7,10 +7,10 @@ use quorate_consensus::api::ApplyTask;
 use quorate_consensus::consistency::{PendingCheck, apply_with_markers, checksum, mark};
 use quorate_consensus::worker::ApplyOutcome;
 use quorate_engine::EngineError;
+use quorate_proto::wire::consistency::StateChecksum;
 use quorate_proto::{LogIndex, Region};
 use quorate_store::core::format::command::{self, Stamp};
 use quorate_store::core::{AppliedRequest, Applier};
-use quorate_wire::consistency::StateChecksum;
 
 use super::StoreRole;
 use crate::messages::SimToken;

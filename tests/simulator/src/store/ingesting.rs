@@ -3,12 +3,12 @@
 
 use bytes::Bytes;
 use prost::Message as _;
+use quorate_proto::wire::command::IngestFiles;
+use quorate_proto::wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
+use quorate_proto::wire::kvrpcpb::RawPutRequest;
 use quorate_proto::{NodeId, RegionId};
 use quorate_store::core::RegionError;
 use quorate_store::core::replica::ingest::{self, IngestPlan};
-use quorate_wire::command::IngestFiles;
-use quorate_wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
-use quorate_wire::kvrpcpb::RawPutRequest;
 
 use super::StoreRole;
 use super::serving::{ServingJob, SimCaller};

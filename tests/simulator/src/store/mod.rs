@@ -28,6 +28,7 @@ use quorate_consensus::api::{ApplyTask, LeaderChange, NewGroup, SnapshotInstall}
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{ApplyOutcome, InstallOutcome};
 use quorate_engine::{Cf, Damage, Engine, EngineError, MemoryEngine, WriteBatch};
+use quorate_proto::wire::placement::StoreReport;
 use quorate_proto::{Epoch, NodeId, PeerId, RegionId, StoreId, Tso};
 use quorate_store::core::background::agent::{Agent, AgentEvent, OUTCOME_UNKNOWN};
 use quorate_store::core::execution::change_feed::ChangeFeeds;
@@ -40,7 +41,6 @@ use quorate_store::core::state::cluster_cache::ClusterCache;
 use quorate_store::core::state::placement_time::PlacementTime;
 use quorate_store::core::{Applier, ApplyResponse, ReadPath, RegionDirectory};
 use quorate_store::identity::StoreIdentity;
-use quorate_wire::placement::StoreReport;
 
 use self::background::RequestPurpose;
 pub(crate) use self::background::{store_address, store_join_request};

@@ -2,10 +2,10 @@
 //! (scheduling commands) from it, and Raft proposals.
 
 use quorate_consensus::members::{GroupMember, is_joint};
+use quorate_proto::wire::placement::order::Step;
+use quorate_proto::wire::placement::{CommitMergeStep, StoreOrders, StoreReport};
 use quorate_proto::{Epoch, LogIndex, Region, RegionId, Role};
 use quorate_store::core::format::command::{self, Stamp};
-use quorate_wire::placement::order::Step;
-use quorate_wire::placement::{CommitMergeStep, StoreOrders, StoreReport};
 
 use super::StoreRole;
 use crate::cx::SimContext;

@@ -1,11 +1,11 @@
 //! The state of a read in progress, and checks on its result.
 
 use bytes::Bytes;
+use quorate_proto::wire::kvrpcpb::Context;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_proto::{KeyRange, memcomparable};
 use quorate_store::core::StaleClock;
 use quorate_store::core::request::{self, ReadStep};
-use quorate_wire::kvrpcpb::Context;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::StoreRole;
 use super::serving::SimCaller;

@@ -7,14 +7,14 @@
 use quorate_consensus::api::{self, Reply};
 use quorate_engine::EngineError;
 use quorate_proto::limits::ALIGNED_COMMITS_SINCE;
+use quorate_proto::reason::{self, Cause};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_proto::{NodeId, RegionId};
 use quorate_store::core::execution::result::{RequestFailure, RequestOutput, RequestResult};
 use quorate_store::core::request::{
     self, FirstStep, PagedRead, PendingOp, ReadStep, RequestKind, ResponseSize, to_wire,
 };
 use quorate_store::core::{AdmittedRead, ReadError};
-use quorate_wire::reason::{self, Cause};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::StoreRole;
 use super::background::RequestPurpose;

@@ -3,12 +3,12 @@
 
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
+use quorate_proto::wire::tikvpb::batch_commands_response::Response;
 use quorate_store::core::execution::result::RequestOutput;
 use quorate_store::core::request::{
     MAX_STREAMED_BYTES, Measurement, PagedRead, ReadStep, ResponseSize,
 };
 use quorate_store::core::{AdmittedRead, ReadError};
-use quorate_wire::tikvpb::batch_commands_response::Response;
 
 use super::StoreRole;
 use super::reading::PendingRead;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::api;
+use quorate_proto::wire::placement::LockWait;
 use quorate_proto::{RegionId, Term, Tso};
 use quorate_store::core::ReadMode;
 use quorate_store::core::background::agent::AgentEvent;
@@ -11,7 +12,6 @@ use quorate_store::core::execution::result::{RequestFailure, RequestOutput, Requ
 use quorate_store::core::execution::txn_scheduler::{TxnRuntime, TxnStep, TxnTask};
 use quorate_store::core::mvcc::WaitFor;
 use quorate_store::core::request::MemoryLockStep;
-use quorate_wire::placement::LockWait;
 
 use super::StoreRole;
 use super::background::RequestPurpose;

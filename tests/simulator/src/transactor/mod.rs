@@ -17,9 +17,9 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use quorate_proto::NodeId;
+use quorate_proto::wire::kvrpcpb::LockInfo;
 use quorate_tests::change_feed::FeedLog;
 use quorate_tests::snapshot_isolation::Transaction;
-use quorate_wire::kvrpcpb::LockInfo;
 
 use self::change_feed::FeedConsumer;
 pub(crate) use self::etcd::EtcdRun;

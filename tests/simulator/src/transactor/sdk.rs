@@ -9,8 +9,8 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::{Either, ready, select};
 use quorate_client::{Client, CommitOutcome, Transaction, TxnError, TxnResult};
+use quorate_proto::wire::kvrpcpb::{Mutation, Op};
 use quorate_tests::snapshot_isolation::Outcome;
-use quorate_wire::kvrpcpb::{Mutation, Op};
 
 use super::workload::{OpenTxn, balance, draw_accounts, draw_lists, list_key};
 use crate::client::environment::{SdkEnvironment, TTL_MS};

@@ -9,9 +9,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use quorate_proto::wire::kvrpcpb::{Mutation, Op};
 use quorate_store::core::mvcc::SHORT_VALUE_BYTES;
 use quorate_tests::snapshot_isolation::{Outcome, Step, Transaction};
-use quorate_wire::kvrpcpb::{Mutation, Op};
 
 use crate::client::host::SimHandle;
 

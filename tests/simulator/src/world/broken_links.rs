@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use quorate_placement::core::replicated::settings::{PAUSED, REPLICAS};
+use quorate_proto::wire::placement::{ChangeReplicaRequest, TransferLeaderRequest};
 use quorate_proto::{NodeId, Region, RegionId, Role, memcomparable};
-use quorate_wire::placement::{ChangeReplicaRequest, TransferLeaderRequest};
 
 use super::World;
 use crate::event_queue::MS;

@@ -14,11 +14,11 @@ use quorate_consensus::consistency::{
 };
 use quorate_consensus::members::GroupMember;
 use quorate_engine::{Cf, Engine as _, Reader as _, WriteBatch};
+use quorate_proto::wire::consistency::{CheckReport, RepairRequest, StateChecksum};
+use quorate_proto::wire::placement::CheckFinding;
 use quorate_proto::{NodeId, Peer, Region, RegionId, Role};
 use quorate_store::core::format::keys::PLAIN;
 use quorate_store::core::replica::quarantine::rebuilding_regions;
-use quorate_wire::consistency::{CheckReport, RepairRequest, StateChecksum};
-use quorate_wire::placement::CheckFinding;
 
 use super::World;
 use crate::event_queue::MS;

@@ -11,9 +11,9 @@ use std::sync::{Arc, OnceLock};
 use quorate_consensus::api::RaftEvent;
 use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::driver::recovery;
+use quorate_proto::wire::recovery::{PrepareResponse, RecoveryOrder, RecoveryPlan, StoreSurvey};
 use quorate_proto::{NodeId, Region, StoreId};
 use quorate_store::core::replica::unsafe_recovery::{RecoveryOrderError, survey};
-use quorate_wire::recovery::{PrepareResponse, RecoveryOrder, RecoveryPlan, StoreSurvey};
 
 use super::World;
 use crate::event_queue::MS;

@@ -1,8 +1,8 @@
 //! The primitive faults and administrative actions, and their execution.
 
 use quorate_consensus::api;
+use quorate_proto::wire::placement::RemoveStoreRequest;
 use quorate_proto::{NodeId, RegionId, StoreId};
-use quorate_wire::placement::RemoveStoreRequest;
 
 use super::World;
 use super::store_removal::remove_store_request;

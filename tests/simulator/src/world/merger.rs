@@ -13,13 +13,13 @@
 
 use std::sync::Arc;
 
+use quorate_proto::wire::placement::order::Step;
+use quorate_proto::wire::placement::{
+    CommitMergeStep, PrepareMergeStep, RefuseMergeStep, RollbackMergeStep,
+};
 use quorate_proto::{Epoch, Region, RegionId, StoreId};
 use quorate_store::core::LocalRegion;
 use quorate_store::core::state::directory::PendingMerge;
-use quorate_wire::placement::order::Step;
-use quorate_wire::placement::{
-    CommitMergeStep, PrepareMergeStep, RefuseMergeStep, RollbackMergeStep,
-};
 
 use super::World;
 use crate::event_queue::MS;

@@ -8,13 +8,13 @@
 
 use std::sync::Arc;
 
-use quorate_proto::{NodeId, Peer, Region, RegionId, Role, StoreId};
-use quorate_wire::placement::change_peers_step::Change;
-use quorate_wire::placement::order::Step;
-use quorate_wire::placement::{
+use quorate_proto::wire::placement::change_peers_step::Change;
+use quorate_proto::wire::placement::order::Step;
+use quorate_proto::wire::placement::{
     AddLearner, ChangePeersStep, ChangeReplicaRequest, DestroyPeerStep, EnterJoint, LeaveJoint,
     Order, RemoveLearner, StoreOrders,
 };
+use quorate_proto::{NodeId, Peer, Region, RegionId, Role, StoreId};
 
 use super::World;
 use super::nemesis::NEMESIS_NODE;

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_proto::wire::placement::TransferLeaderRequest;
 use quorate_proto::{NodeId, Peer, Region, Role};
 use quorate_tests::etcd::region_boundaries;
-use quorate_wire::placement::TransferLeaderRequest;
 
 use super::World;
 use super::faults::{Fault, VotePromiseAttack};

@@ -7,8 +7,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
+use quorate_proto::wire::placement::{
+    NodeOrders, NodeReport, ReadinessRequest, RemoveStoreRequest,
+};
 use quorate_proto::{NodeId, Region, Role, StoreId};
-use quorate_wire::placement::{NodeOrders, NodeReport, ReadinessRequest, RemoveStoreRequest};
 
 use super::World;
 use super::faults::Fault;

@@ -12,8 +12,8 @@ use quorate_budgets::ClientId;
 use quorate_consensus::worker::BEHIND;
 use quorate_etcd::core::{gateway::Gateway, layout};
 use quorate_proto::NodeId;
+use quorate_proto::wire::placement::DiskLatencyReport;
 use quorate_store::core::mvcc::Key;
-use quorate_wire::placement::DiskLatencyReport;
 
 use super::World;
 use crate::client::load::{DEADLINE, EndedPut, Load};

@@ -15,9 +15,8 @@ use quorate_consensus::shell::accept_copy;
 use quorate_engine::{Cf, Engine as _, MemoryEngine, Reader as _, WriteBatch};
 use quorate_placement::core::driver::applied::GROUP;
 use quorate_placement::core::leader::health_scan::HealthScan;
-use quorate_proto::{KeyRange, NodeId};
-use quorate_wire::generation;
-use quorate_wire::placement::ForkRequest;
+use quorate_proto::wire::placement::ForkRequest;
+use quorate_proto::{KeyRange, NodeId, generation};
 
 use super::World;
 use crate::clock::WALL_MS;

@@ -5,8 +5,8 @@
 //! latency reports in its place.
 
 use quorate_placement::core::driver::applied::GROUP;
+use quorate_proto::wire::placement::DiskLatencyReport;
 use quorate_proto::{NodeId, Role};
-use quorate_wire::placement::DiskLatencyReport;
 
 use super::World;
 use crate::event_queue::MS;

@@ -9,8 +9,8 @@
 use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::leader::Leader;
 use quorate_placement::core::replicated::state::ClusterState;
+use quorate_proto::wire::placement::RemoveStoreRequest;
 use quorate_proto::{NodeId, RegionId, StoreId};
-use quorate_wire::placement::RemoveStoreRequest;
 
 use super::World;
 use super::faults::Fault;

@@ -7,9 +7,9 @@
 use std::sync::Arc;
 
 use quorate_proto::limits::SENTINEL_START;
+use quorate_proto::wire::placement::order::Step;
+use quorate_proto::wire::placement::{CommitMergeStep, RefuseMergeStep};
 use quorate_proto::{NodeId, Region, RegionId, Role, StoreId};
-use quorate_wire::placement::order::Step;
-use quorate_wire::placement::{CommitMergeStep, RefuseMergeStep};
 
 use super::World;
 use super::faults::Fault;

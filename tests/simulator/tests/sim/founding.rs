@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_consensus::time::Instant;
 use quorate_placement::core::driver::founding::{Founding, ReceivedCall, listening_time};
 use quorate_placement::core::driver::node_start::{NodeState, StartFlags};
-use quorate_wire::identity::Recipient;
+use quorate_proto::identity::Recipient;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 

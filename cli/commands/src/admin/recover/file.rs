@@ -6,7 +6,7 @@ use std::path::Path;
 
 use prost::Message as _;
 use quorate_engine::write_durably;
-use quorate_proto::checksum::crc64;
+use quorate_proto::tikv_checksum::crc64;
 use quorate_proto::wire::recovery::RecoveryPlan;
 
 use crate::exit::{CliFailure, CliResult};

@@ -10,11 +10,11 @@ use quorate_placement::core::cluster::stores::{PersistedStoreState, StoreInfo};
 use quorate_placement::core::driver::recovery::rebuild::{RebuiltPlacement, SurvivingState};
 use quorate_placement::core::replicated::command::PlacementMember;
 use quorate_placement::{MemberDataDir, PlacementError};
+use quorate_proto::clock_offset::describe_offset;
+use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::recovery::FenceRequest;
 use quorate_proto::{NodeId, Role, StoreId, Tso};
 use quorate_server::listen;
-use quorate_wire::clock_offset::describe_offset;
-use quorate_wire::version::{Feature, allows};
 use serde_json::json;
 
 use super::owner::KeptOwner;

@@ -9,11 +9,11 @@ use quorate_backup::stall::MARGIN;
 use quorate_client::PlacementClient;
 use quorate_consensus::consistency::{CheckHistory, ConsistencyVerdict, differing_parts, judge};
 use quorate_placement::core::driver::applied::GROUP as PLACEMENT_GROUP;
+use quorate_proto::identity::Recipient;
+use quorate_proto::keys::KeyKind;
+use quorate_proto::wire::consistency::consistency_client::ConsistencyClient;
+use quorate_proto::wire::consistency::{CheckReport, CheckRequest, CheckedReplica};
 use quorate_proto::{RegionId, StoreId};
-use quorate_wire::consistency::consistency_client::ConsistencyClient;
-use quorate_wire::consistency::{CheckReport, CheckRequest, CheckedReplica};
-use quorate_wire::identity::Recipient;
-use quorate_wire::keys::KeyKind;
 use serde_json::{Value, json};
 
 use super::AdminArgs;

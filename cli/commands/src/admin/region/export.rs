@@ -7,12 +7,12 @@ use bytes::Bytes;
 use quorate_client::PlacementClient;
 use quorate_client::bulk::BulkRecord;
 use quorate_engine::Cf;
+use quorate_proto::identity::Recipient;
+use quorate_proto::wire::consistency::replica_export_request::Part;
+use quorate_proto::wire::consistency::replicas_client::ReplicasClient;
+use quorate_proto::wire::consistency::{ReplicaExportRequest, SavedExportRequest, SavedReplica};
 use quorate_proto::{Peer, Region, RegionId, StoreId};
 use quorate_store::core::format::value::{self, NEVER};
-use quorate_wire::consistency::replica_export_request::Part;
-use quorate_wire::consistency::replicas_client::ReplicasClient;
-use quorate_wire::consistency::{ReplicaExportRequest, SavedExportRequest, SavedReplica};
-use quorate_wire::identity::Recipient;
 use tonic::{Code, Status};
 
 use super::saved;

@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use quorate_client::PlacementClient;
+use quorate_proto::keys::{KeyKind, Scope, TypedKey};
 use quorate_proto::{Region, key};
-use quorate_wire::keys::{KeyKind, Scope, TypedKey};
 
 use crate::bounds::{keyspace_kind, keyspace_names, no_keyspace};
 use crate::exit::{CliFailure, CliResult};

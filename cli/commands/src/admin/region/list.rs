@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_client::PlacementClient;
 use quorate_client::placement::RegionInfo;
-use quorate_proto::wire::placement::ListRegionsRequest;
+use quorate_proto::keys::KeyKind;
+use quorate_proto::wire::placement::{ListRegionsRequest, ListedRegion};
 use quorate_proto::{KeyRange, Region, RegionId, Role};
-use quorate_wire::keys::KeyKind;
-use quorate_wire::placement::ListedRegion;
 use serde_json::{Value, json};
 
 use super::super::common::{AdminArgs, emit_named};

@@ -17,10 +17,10 @@ use bytes::Bytes;
 use quorate_client::PlacementClient;
 use quorate_client::placement::RegionInfo;
 use quorate_placement::core::replicated::settings::{CLUSTER_VERSION_NAME, MANUAL_HOLD};
+use quorate_proto::keys::KeyKind;
+use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::placement::{ChangeReplicaRequest, SplitRegionRequest};
 use quorate_proto::{RegionId, StoreId};
-use quorate_wire::keys::KeyKind;
-use quorate_wire::version::{Feature, allows};
 use serde_json::{Value, json};
 
 use self::keys::KindFlags;

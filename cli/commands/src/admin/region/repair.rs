@@ -10,10 +10,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_consensus::consistency::{ConsistencyVerdict, judge};
-use quorate_proto::{KeyRange, Peer, RegionId, Role, StoreId};
-use quorate_range_set::RangeSet;
-use quorate_wire::consistency::consistency_client::ConsistencyClient;
-use quorate_wire::consistency::{CheckReport, CheckedReplica, RepairRequest};
+use quorate_proto::wire::consistency::consistency_client::ConsistencyClient;
+use quorate_proto::wire::consistency::{CheckReport, CheckedReplica, RepairRequest};
+use quorate_proto::{KeyRange, Peer, RangeSet, RegionId, Role, StoreId};
 use serde_json::json;
 
 use super::AdminArgs;

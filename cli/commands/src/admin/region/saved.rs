@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 
 use futures::future::join_all;
 use quorate_engine::{create_dir_durably, rename_durably};
+use quorate_proto::wire::consistency::replica_export_request::Part;
+use quorate_proto::wire::consistency::replicas_client::ReplicasClient;
+use quorate_proto::wire::consistency::{ListSavedRequest, SavedReplica};
 use quorate_proto::wire::metapb::StoreState;
 use quorate_proto::{KeyRange, RegionId, StoreId};
-use quorate_wire::consistency::replica_export_request::Part;
-use quorate_wire::consistency::replicas_client::ReplicasClient;
-use quorate_wire::consistency::{ListSavedRequest, SavedReplica};
 use serde_json::json;
 use tonic::Code;
 

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use quorate_commands::cluster::shutdown;
 use quorate_commands::exit::CliResult;
 use quorate_commands::output;
+use quorate_proto::keys::KeyKind;
 use quorate_proto::wire::placement::SplitRegionRequest;
-use quorate_wire::keys::KeyKind;
 
 use self::workload::{BankWorkload, Report};
 use super::demo_cluster::{ClusterShape, DemoCluster};

@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::future::join_all;
-use quorate_proto::{KeyRange, PeerId, RegionId};
-use quorate_wire::consistency::check_step::Step;
-use quorate_wire::consistency::{CheckBegin, CheckReport, CheckStep, RepairRequest, StateChecksum};
-use quorate_wire::placement::CheckFinding;
-use quorate_wire::reason;
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::consistency::check_step::Step;
+use quorate_proto::wire::consistency::{
+    CheckBegin, CheckReport, CheckStep, RepairRequest, StateChecksum,
+};
+use quorate_proto::wire::placement::CheckFinding;
+use quorate_proto::{KeyRange, PeerId, RegionId, reason};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;

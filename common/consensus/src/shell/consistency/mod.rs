@@ -18,13 +18,13 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use quorate_engine::EngineError;
 use quorate_proto::tls::Dialer;
-use quorate_proto::{KeyRange, NodeId, PeerId, RegionId};
-use quorate_wire::consistency::consistency_client::ConsistencyClient;
-use quorate_wire::consistency::consistency_server::{Consistency, ConsistencyServer};
-use quorate_wire::consistency::{
+use quorate_proto::wire::consistency::consistency_client::ConsistencyClient;
+use quorate_proto::wire::consistency::consistency_server::{Consistency, ConsistencyServer};
+use quorate_proto::wire::consistency::{
     CheckReport, CheckRequest, CheckStep, RepairRequest, StateChecksum,
 };
-use quorate_wire::placement::CheckFinding;
+use quorate_proto::wire::placement::CheckFinding;
+use quorate_proto::{KeyRange, NodeId, PeerId, RegionId};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 

@@ -8,13 +8,12 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use quorate_proto::{PeerId, RegionId};
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::consistency::check_step::Step;
+use quorate_proto::wire::consistency::{CheckReport, CheckStep, StateChecksum};
+use quorate_proto::wire::placement::incident::Level;
+use quorate_proto::{PeerId, RegionId, reason};
 use quorate_server::background;
-use quorate_wire::consistency::check_step::Step;
-use quorate_wire::consistency::{CheckReport, CheckStep, StateChecksum};
-use quorate_wire::placement::incident::Level;
-use quorate_wire::reason;
-use quorate_wire::version::{Feature, allows};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;

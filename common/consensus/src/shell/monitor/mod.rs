@@ -16,8 +16,8 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use quorate_proto::NodeId;
+use quorate_proto::wire::placement::incident::Level;
 use quorate_server::EventSink;
-use quorate_wire::placement::incident::Level;
 
 use super::consistency::LocalChecks;
 use super::links::NodeIdentity;

@@ -7,9 +7,9 @@ use std::io::Read as _;
 use std::time::Duration;
 
 use quorate_engine::{EngineError, remove_durably};
-use quorate_proto::checksum::crc64;
+use quorate_proto::tikv_checksum::crc64;
+use quorate_proto::wire::placement::ConditionReport;
 use quorate_server::background;
-use quorate_wire::placement::ConditionReport;
 use tokio::time::{sleep, timeout};
 
 use super::Monitor;

@@ -1,8 +1,7 @@
 //! The event that reports a promotion of learners to voters.
 
-use quorate_proto::{NodeId, RegionId};
-use quorate_wire::phrase;
-use quorate_wire::placement::{Event, PromotedLearners};
+use quorate_proto::wire::placement::{Event, PromotedLearners};
+use quorate_proto::{NodeId, RegionId, phrase};
 
 use super::group::{qualified_names, subject};
 use crate::core::cluster::events::{PendingEvent, Severity};

@@ -1,8 +1,7 @@
 //! One step of the member lifecycle state machine (join as a learner, become a voter, leave) for
 //! one Raft group.
 
-use quorate_proto::{NodeId, PeerId, RegionId, Role};
-use quorate_wire::phrase;
+use quorate_proto::{NodeId, PeerId, RegionId, Role, phrase};
 
 use super::change::{ConfChange, ConfStep, StepResult};
 use super::group::{Group, MemberStatus};

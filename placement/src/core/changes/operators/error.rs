@@ -1,8 +1,7 @@
 //! Errors from starting or cancelling an operator (a scheduling task, as in PD).
 
-use quorate_proto::{NodeId, RegionId, StoreId};
-use quorate_wire::reason;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
+use quorate_proto::{NodeId, RegionId, StoreId, reason};
 use thiserror::Error;
 
 use super::{MAX_OPERATORS, Operator};

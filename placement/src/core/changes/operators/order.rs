@@ -1,10 +1,10 @@
 //! Orders: the individual operator steps that are sent to stores.
 
 use bytes::Bytes;
+use quorate_proto::wire::placement as wire;
+use quorate_proto::wire::placement::change_peers_step::Change;
+use quorate_proto::wire::placement::order::Step;
 use quorate_proto::{Epoch, LogIndex, PeerId, Region, RegionId, StoreId, Term};
-use quorate_wire::placement as wire;
-use quorate_wire::placement::change_peers_step::Change;
-use quorate_wire::placement::order::Step;
 
 use crate::core::changes::lifecycle::ConfChange;
 

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use quorate_proto::wire::placement as wire;
 use quorate_proto::{KeyRange, RegionId};
-use quorate_wire::placement as wire;
 use serde::Deserialize;
 
 use super::span::{HeatSpan, TrafficMetric, compact};

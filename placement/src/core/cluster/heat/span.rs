@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::ops::{AddAssign, Range};
 
 use bytes::Bytes;
+use quorate_proto::wire::placement as wire;
 use quorate_proto::{KeyRange, RegionId};
-use quorate_wire::placement as wire;
 use serde::Deserialize;
 
 use super::HOTTEST;

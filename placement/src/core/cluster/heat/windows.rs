@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use quorate_proto::wire::placement as wire;
 use quorate_proto::{KeyRange, RegionId};
-use quorate_wire::placement as wire;
 
 use super::span::{HeatSpan, KeyTraffic, compact};
 use super::{KEY_BYTES, MAX_ROWS, WINDOW_MS};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_wire::placement::LatencyBucket;
+use quorate_proto::wire::placement::LatencyBucket;
 use serde::Serialize;
 
 /// Latency percentiles in microseconds. As in Prometheus, they are interpolated within a bucket

@@ -15,7 +15,7 @@ mod point;
 use std::collections::{BTreeMap, VecDeque};
 
 use quorate_proto::StoreId;
-use quorate_wire::placement::PerformanceSample;
+use quorate_proto::wire::placement::PerformanceSample;
 
 pub use latency::Percentiles;
 pub use point::PerformancePoint;

@@ -1,6 +1,6 @@
 //! One point of the console's performance charts, and its computation from pairs of samples.
 
-use quorate_wire::placement::PerformanceSample;
+use quorate_proto::wire::placement::PerformanceSample;
 use serde::Serialize;
 
 use super::latency::{MergedHistogram, Percentiles};

@@ -31,9 +31,8 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_proto::KeyRange;
 use quorate_proto::limits::MAX_KEY_BYTES;
-use quorate_wire::keys;
+use quorate_proto::{KeyRange, keys};
 use thiserror::Error;
 
 pub use self::region::RegionRules;

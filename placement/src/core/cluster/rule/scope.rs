@@ -1,15 +1,15 @@
 //! The kinds of keys that a rule covers, the region bounds that hold those keys, and which rule
 //! governs where the bounds of two rules overlap.
 //!
-//! All kinds of keys share the regions ([`quorate_wire::keys`]), so a rule covers one or two
+//! All kinds of keys share the regions ([`quorate_proto::keys`]), so a rule covers one or two
 //! [`Span`]s of region bounds, and every key in them, whatever its kind.
 
 use std::cmp::Ordering;
 
 use bytes::Bytes;
 use quorate_proto::KeyRange;
+use quorate_proto::keys::{ETCD_PREFIX, KeyKind, Scope, is_shared_bound};
 use quorate_proto::limits::MAX_KEY_BYTES;
-use quorate_wire::keys::{ETCD_PREFIX, KeyKind, Scope, is_shared_bound};
 
 use super::{BadRules, Rule};
 

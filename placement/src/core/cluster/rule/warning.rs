@@ -2,9 +2,9 @@
 //! keys exist, so a warning depends only on the rules.
 
 use bytes::Bytes;
+use quorate_proto::keys::KeyKind;
+use quorate_proto::wire::placement::RuleWarning;
 use quorate_proto::{KeyRange, memcomparable};
-use quorate_wire::keys::KeyKind;
-use quorate_wire::placement::RuleWarning;
 
 use super::scope::GROUP_BYTES;
 use super::text::{describe_range, quoted};

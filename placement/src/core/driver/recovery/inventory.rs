@@ -10,8 +10,10 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use quorate_proto::limits::SENTINEL_START;
+use quorate_proto::wire::recovery::{
+    KnownRoute, PrepareResponse, ReplicaId, ReplicaSurvey, StoreSurvey,
+};
 use quorate_proto::{InvalidRegion, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId};
-use quorate_wire::recovery::{KnownRoute, PrepareResponse, ReplicaId, ReplicaSurvey, StoreSurvey};
 
 use super::RecoveryRefusal;
 

@@ -18,10 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use quorate_proto::limits::SENTINEL_START;
-use quorate_proto::{Epoch, InvalidRegion, Peer, PeerId, Region, RegionId, Role, StoreId};
-use quorate_wire::recovery::{
+use quorate_proto::wire::recovery::{
     PrepareResponse, RecoveredRange, RecoveryOrder, RecoveryPlan, ReplicaId, StoreSurvey,
 };
+use quorate_proto::{Epoch, InvalidRegion, Peer, PeerId, Region, RegionId, Role, StoreId};
 use thiserror::Error;
 
 use self::inventory::{Inventory, Survivor};

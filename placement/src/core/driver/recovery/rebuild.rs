@@ -11,10 +11,10 @@ use quorate_consensus::api::ApplyTask;
 use quorate_consensus::multi_raft::{durable_entries, last_entry};
 use quorate_engine::{Engine, EngineError, MemoryEngine, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::metapb;
+use quorate_proto::wire::recovery::StoreSurvey;
 use quorate_proto::{Region, StoreId, Term, Tso};
-use quorate_wire::metapb;
-use quorate_wire::recovery::StoreSurvey;
-use quorate_wire::version::{Feature, allows};
 
 use crate::core::changes::lifecycle::MemberState;
 use crate::core::cluster::events::{ClusterEvent, PendingEvent, Severity};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_proto::StoreId;
-use quorate_wire::placement as wire;
-use quorate_wire::placement_state::PauseScheduler;
+use quorate_proto::wire::placement as wire;
+use quorate_proto::wire::placement_state::PauseScheduler;
 
 use super::RequestResult;
 use super::once::{AdminChange, BeginResult, ChangeResult};

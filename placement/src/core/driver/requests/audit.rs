@@ -1,9 +1,9 @@
 //! Audit events, which record who requested which administrative action.
 
 use quorate_proto::access::RoleGrant;
-use quorate_wire::access::{RoleBinding, RoleChange};
-use quorate_wire::keys;
-use quorate_wire::placement as wire;
+use quorate_proto::keys;
+use quorate_proto::wire::access::{RoleBinding, RoleChange};
+use quorate_proto::wire::placement as wire;
 
 use super::RequestResult;
 use crate::core::driver::{LeaderContext, LeaderRequest};

@@ -2,9 +2,9 @@
 
 use prost::Message as _;
 use quorate_proto::access::Principal;
-use quorate_proto::checksum::crc64;
+use quorate_proto::tikv_checksum::crc64;
+use quorate_proto::wire::placement as wire;
 use quorate_proto::{Peer, Role};
-use quorate_wire::placement as wire;
 
 use super::RequestResult;
 use super::audit::AdminAction;

@@ -2,8 +2,8 @@
 
 use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
-use quorate_wire::clock_offset::describe_offset;
-use quorate_wire::placement::{ClockRequest, ClockResponse, Condition};
+use quorate_proto::clock_offset::describe_offset;
+use quorate_proto::wire::placement::{ClockRequest, ClockResponse, Condition};
 
 use super::RequestResult;
 use crate::core::driver::{LeaderContext, LeaderRequest, PlacementDriver, RequestStep};

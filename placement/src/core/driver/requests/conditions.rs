@@ -2,10 +2,10 @@
 //! disk latency, saved copies and consistency checks from stores.
 
 use quorate_proto::limits::MAX_KEY_BYTES;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement as wire;
+use quorate_proto::wire::placement_state::DisputeKeys;
 use quorate_proto::{KeyRange, NodeId, StoreId};
-use quorate_wire::placement as wire;
-use quorate_wire::placement_state::DisputeKeys;
-use quorate_wire::version::Feature;
 
 use super::RequestResult;
 use crate::core::driver::{

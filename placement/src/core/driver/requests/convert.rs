@@ -1,7 +1,6 @@
 //! Conversions from domain types to protobuf messages.
 
-use quorate_wire::metapb;
-use quorate_wire::pdpb;
+use quorate_proto::wire::{metapb, pdpb};
 
 use crate::core::cluster::stores::{PersistedStoreState, StoreInfo};
 use crate::core::cluster::tree::RegionStatus;

@@ -1,6 +1,6 @@
 //! Handles deadlock detection requests.
 
-use quorate_wire::placement as wire;
+use quorate_proto::wire::placement as wire;
 
 use super::RequestResult;
 use crate::core::driver::{LeaderContext, LeaderRequest, RequestStep};

@@ -1,8 +1,8 @@
 //! Builds the responses that describe regions, operators, members, schedulers and settings.
 
 use quorate_consensus::time::Instant;
+use quorate_proto::wire::placement as wire;
 use quorate_proto::{Peer, RegionId, StoreId};
-use quorate_wire::placement as wire;
 
 use crate::core::changes::lifecycle::{
     Group, MAX_LAG, MemberIntent, MemberRecord, MemberStatus, ReplicaRole,

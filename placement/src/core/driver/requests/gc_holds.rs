@@ -1,8 +1,7 @@
 //! Requests for GC holds (service safe points) beyond PD's: owners, listing and removal.
 
-use quorate_wire::pdpb;
-use quorate_wire::placement as wire;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::{pdpb, placement as wire};
 
 use super::RequestResult;
 use super::once::{AdminChange, BeginResult, ChangeEffect, ChangeResult};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_proto::NodeId;
-use quorate_wire::placement as wire;
+use quorate_proto::wire::placement as wire;
 
 use super::once::{AdminChange, BeginResult, ChangeEffect, ChangeResult};
 use super::{REPLICATION_TIMEOUT, RequestResult};

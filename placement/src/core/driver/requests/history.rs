@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use quorate_proto::access::BACKUP_SERVICE;
-use quorate_wire::placement::{ForkRequest, ForkResponse, HistoryRequest, HistoryResponse};
+use quorate_proto::wire::placement::{ForkRequest, ForkResponse, HistoryRequest, HistoryResponse};
 
 use super::RequestResult;
 use super::recovery::RECOVERY_DONE_EVENT;

@@ -12,9 +12,9 @@
 
 use std::sync::Arc;
 
+use quorate_proto::route::RouteTag;
+use quorate_proto::wire::pdpb;
 use quorate_proto::{KeyRange, memcomparable};
-use quorate_wire::pdpb;
-use quorate_wire::route::RouteTag;
 
 use crate::core::cluster::tree::{RegionStatus, RegionTree};
 

@@ -1,15 +1,15 @@
 //! Keyspaces: clients of API V2 look them up, and administrators list and change them.
 
 use quorate_proto::keyspace::MAX_NAME_BYTES;
-use quorate_wire::keyspacepb::{self, KeyspaceMeta, KeyspaceState};
-use quorate_wire::pdpb;
-use quorate_wire::placement::keyspace_entry::State;
-use quorate_wire::placement::{
+use quorate_proto::reason;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::keyspacepb::{self, KeyspaceMeta, KeyspaceState};
+use quorate_proto::wire::pdpb;
+use quorate_proto::wire::placement::keyspace_entry::State;
+use quorate_proto::wire::placement::{
     KeyspaceChange, KeyspaceChangeResponse, KeyspaceEntry, ListKeyspacesRequest,
     ListKeyspacesResponse,
 };
-use quorate_wire::reason;
-use quorate_wire::version::Feature;
 
 use super::RequestResult;
 use super::audit::AdminAction;

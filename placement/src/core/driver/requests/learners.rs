@@ -1,8 +1,8 @@
 //! The request to remove the learners whose purpose is unknown.
 
-use quorate_proto::StoreId;
-use quorate_wire::version::Feature;
-use quorate_wire::{placement as wire, reason};
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement as wire;
+use quorate_proto::{StoreId, reason};
 
 use super::REPLICATION_POLL;
 use super::once::{AdminChange, BeginResult, ChangeEffect, ChangeResult};

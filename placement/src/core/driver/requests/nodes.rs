@@ -1,7 +1,7 @@
 //! Handles the reports of nodes, and tells each node whether to start a placement member.
 
 use quorate_proto::StoreId;
-use quorate_wire::placement as wire;
+use quorate_proto::wire::placement as wire;
 
 use super::RequestResult;
 use crate::core::cluster::stores::PersistedStoreState;

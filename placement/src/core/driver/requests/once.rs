@@ -11,11 +11,11 @@
 use std::time::Duration;
 
 use prost::Message;
+use quorate_proto::change_id::ChangeId;
+use quorate_proto::wire::placement::{BeginChangeRequest, BeginChangeResponse};
+use quorate_proto::wire::placement_state::ChangeReceipt;
+use quorate_proto::wire::placement_state::change_receipt::Decision;
 use quorate_proto::{RegionId, Term};
-use quorate_wire::change_id::ChangeId;
-use quorate_wire::placement::{BeginChangeRequest, BeginChangeResponse};
-use quorate_wire::placement_state::ChangeReceipt;
-use quorate_wire::placement_state::change_receipt::Decision;
 
 use super::{REPLICATION_POLL, RequestResult};
 use crate::core::driver::call::NotLeaderContext;

@@ -1,9 +1,9 @@
 //! Requests that list and change passwords.
 
 use bytes::Bytes;
-use quorate_wire::access::{Password, PasswordChange, PasswordList, PasswordsRequest};
-use quorate_wire::reason;
-use quorate_wire::version::Feature;
+use quorate_proto::reason;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::access::{Password, PasswordChange, PasswordList, PasswordsRequest};
 
 use super::RequestResult;
 use super::audit::AdminAction;

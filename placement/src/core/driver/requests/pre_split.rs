@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::RegionId;
 use quorate_proto::limits::check_key;
-use quorate_wire::pdpb;
+use quorate_proto::wire::pdpb;
 
 use super::scatter::MAX_GROUP_BYTES;
 use super::{POLL_INTERVAL, RequestResult};

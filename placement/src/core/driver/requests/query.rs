@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_proto::limits::MAX_ANSWER_BYTES;
-use quorate_wire::pdpb;
+use quorate_proto::wire::pdpb;
 
 use super::key_lookup::Lookup;
 use super::routes::Previous;

@@ -1,10 +1,10 @@
 //! Requests that list and change quotas.
 
-use quorate_wire::placement::{
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement::{
     ListQuotasRequest, ListQuotasResponse, Quota, QuotaChange, QuotaUpdate,
 };
-use quorate_wire::version::Feature;
-use quorate_wire::{phrase, quota, reason};
+use quorate_proto::{phrase, quota, reason};
 
 use super::audit::AdminAction;
 use super::once::{AdminChange, BeginResult, ChangeResult};

@@ -1,7 +1,7 @@
 //! Handles the readiness requests of stores and placement members.
 
+use quorate_proto::wire::placement::{ReadinessRequest, ReadinessResponse};
 use quorate_proto::{NodeId, RegionId};
-use quorate_wire::placement::{ReadinessRequest, ReadinessResponse};
 
 use super::RequestResult;
 use crate::core::driver::{LeaderContext, LeaderRequest, RequestStep};

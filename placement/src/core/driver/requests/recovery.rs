@@ -1,12 +1,10 @@
 //! The placement leader's part in unsafe recovery: providing routes and ids, fencing stores, and
 //! recording events.
 
-use quorate_proto::StoreId;
-use quorate_wire::keys::show_range;
-use quorate_wire::phrase;
-use quorate_wire::reason;
-use quorate_wire::recovery as wire;
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::keys::show_range;
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::recovery as wire;
+use quorate_proto::{StoreId, phrase, reason};
 
 use super::{RequestResult, convert};
 use crate::core::cluster::events::Severity;

@@ -1,9 +1,9 @@
 //! Administrative requests about regions: splits, merges, transfers and replica changes.
 
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement_state::HoldLeader;
+use quorate_proto::wire::{metapb, placement as wire};
 use quorate_proto::{NodeId, Region, RegionId, StoreId};
-use quorate_wire::placement_state::HoldLeader;
-use quorate_wire::version::Feature;
-use quorate_wire::{metapb, placement as wire};
 
 use super::RequestResult;
 use super::group::action;

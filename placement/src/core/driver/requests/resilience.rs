@@ -1,7 +1,7 @@
 //! Reports the cluster status and the failures that it can tolerate, also for `quorate may-stop`.
 
 use quorate_proto::StoreId;
-use quorate_wire::placement as wire;
+use quorate_proto::wire::placement as wire;
 
 use super::RequestResult;
 use crate::core::driver::{LeaderContext, LeaderRequest, RequestStep};

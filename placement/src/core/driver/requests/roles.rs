@@ -1,8 +1,8 @@
 //! Requests that list and change access control roles.
 
-use quorate_wire::access::{RoleBindings, RoleChange, RolesRequest};
-use quorate_wire::reason;
-use quorate_wire::version::Feature;
+use quorate_proto::reason;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::access::{RoleBindings, RoleChange, RolesRequest};
 
 use super::RequestResult;
 use super::once::{AdminChange, BeginResult, ChangeResult};

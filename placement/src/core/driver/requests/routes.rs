@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use prost::Message as _;
 use quorate_proto::limits::MAX_ANSWER_BYTES;
+use quorate_proto::route::RouteTag;
 use quorate_proto::text::plural;
+use quorate_proto::wire::pdpb;
 use quorate_proto::{KeyRange, StoreId};
-use quorate_wire::pdpb;
-use quorate_wire::route::RouteTag;
 
 use super::RequestResult;
 use super::convert;
@@ -294,7 +294,7 @@ impl LeaderRequest for Lookup<pdpb::BatchScanRegionsRequest> {
         }
         let mut error_header = ctx.check_region_request(request.header.as_ref());
         if let (true, Some(key)) = (request.contain_all_key_range && error_header.is_none(), hole) {
-            let key = quorate_wire::keys::show(&key);
+            let key = quorate_proto::keys::show(&key);
             let message = format!("no known region holds the key {key}; try again");
             error_header = Some(error(ctx.state, pdpb::ErrorType::RegionNotFound, message));
         }

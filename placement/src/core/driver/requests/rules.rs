@@ -1,7 +1,8 @@
 //! The request to correct the placement rules that miss transactional keys.
 
-use quorate_wire::version::Feature;
-use quorate_wire::{placement as wire, reason};
+use quorate_proto::reason;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement as wire;
 
 use super::once::{AdminChange, BeginResult, ChangeEffect, ChangeResult};
 use crate::core::driver::{LeaderContext, PlacementRefusal, RefusalKind, RequestStep};

@@ -6,10 +6,9 @@
 //! succeeds without a change. A safe point ahead of the clock is refused, because new transactions
 //! would start below it and be rejected.
 
-use quorate_proto::Tso;
-use quorate_wire::pdpb;
-use quorate_wire::reason;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::pdpb;
+use quorate_proto::{Tso, reason};
 
 use super::RequestResult;
 use super::routes::error;

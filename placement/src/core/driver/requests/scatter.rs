@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use quorate_proto::RegionId;
-use quorate_wire::pdpb::{self, OperatorStatus};
-use quorate_wire::route::RouteTag;
+use quorate_proto::route::RouteTag;
+use quorate_proto::wire::pdpb::{self, OperatorStatus};
 
 use super::routes::error;
 use super::{POLL_INTERVAL, RequestResult};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use quorate_proto::wire::placement as wire;
 use quorate_proto::{Region, StoreId, Term};
-use quorate_wire::placement as wire;
 
 use super::{RequestResult, convert};
 use crate::core::cluster::report::ReceivedReport;

@@ -1,6 +1,6 @@
 //! Requests that only the web console makes: traffic samples and region lists.
 
-use quorate_wire::placement as wire;
+use quorate_proto::wire::placement as wire;
 
 use super::RequestResult;
 use crate::core::driver::{LeaderContext, LeaderRequest, RequestStep};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_wire::alignment::BLOCK_TIMESTAMPS;
-use quorate_wire::pdpb;
+use quorate_proto::alignment::BLOCK_TIMESTAMPS;
+use quorate_proto::wire::pdpb;
 
 use super::RequestResult;
 use crate::core::driver::{

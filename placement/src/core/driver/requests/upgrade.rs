@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use quorate_proto::NodeId;
-use quorate_wire::placement as wire;
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::placement as wire;
 
 use super::{POLL_INTERVAL, REPLICATION_TIMEOUT, RequestResult};
 use crate::core::cluster::stores::StoreInfo;

@@ -7,10 +7,9 @@
 //! closes it, so that each leader finds the same open alerts in the log.
 
 use quorate_consensus::consistency::{RESOLVED, UNRESOLVED};
-use quorate_proto::{KeyRange, RegionId};
-use quorate_wire::placement_state::DisputeKeys;
-use quorate_wire::reason;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement_state::DisputeKeys;
+use quorate_proto::{KeyRange, RegionId, reason};
 
 use super::Disputes;
 use crate::core::cluster::events::Severity;

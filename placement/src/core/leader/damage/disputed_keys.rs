@@ -6,9 +6,8 @@
 use std::collections::BTreeSet;
 
 use quorate_consensus::consistency::{CheckHistory, UNRESOLVED};
-use quorate_proto::{KeyRange, NodeId, RegionId, StoreId};
-use quorate_range_set::RangeSet;
-use quorate_wire::placement::Condition;
+use quorate_proto::wire::placement::Condition;
+use quorate_proto::{KeyRange, NodeId, RangeSet, RegionId, StoreId};
 
 use super::Disputes;
 use crate::core::changes::lifecycle::MemberChange;

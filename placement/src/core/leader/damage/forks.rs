@@ -20,10 +20,9 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::text::plural;
-use quorate_proto::{Epoch, Peer, Region, RegionId, StoreId, Term};
-use quorate_wire::placement::Condition;
-use quorate_wire::version::{Feature, allows};
-use quorate_wire::{generation, phrase, reason};
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::placement::Condition;
+use quorate_proto::{Epoch, Peer, Region, RegionId, StoreId, Term, generation, phrase, reason};
 
 use super::stale_replicas::{NO_OPERATOR, StoreOrder, destroy_if_discarded};
 use crate::core::changes::operators::{OperatorStep, Order};

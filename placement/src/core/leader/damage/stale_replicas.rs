@@ -4,8 +4,7 @@
 //! [discarded](super::forks).
 
 use quorate_consensus::time::Instant;
-use quorate_proto::{Epoch, Region, StoreId};
-use quorate_wire::generation;
+use quorate_proto::{Epoch, Region, StoreId, generation};
 
 use crate::core::changes::operators::{OperatorStep, Order};
 use crate::core::cluster::report::HostedReplica;

@@ -4,9 +4,9 @@
 pub mod history;
 mod plan_batcher;
 
+use quorate_proto::phrase::Phrase;
+use quorate_proto::wire::placement_state::ChangeReceipt;
 use quorate_proto::{RegionId, Term};
-use quorate_wire::phrase::Phrase;
-use quorate_wire::placement_state::ChangeReceipt;
 
 use self::history::DecisionHistory;
 use self::plan_batcher::PlanBatcher;

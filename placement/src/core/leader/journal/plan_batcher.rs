@@ -6,9 +6,9 @@
 
 use std::collections::VecDeque;
 
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement_state::ChangeReceipt;
 use quorate_proto::{RegionId, Term};
-use quorate_wire::placement_state::ChangeReceipt;
-use quorate_wire::version::Feature;
 
 use crate::core::changes::lifecycle::MemberRecord;
 use crate::core::changes::operators::{EndedOperator, Operator, OperatorController};

@@ -3,11 +3,10 @@
 //! The evict-leader scheduler moves the leaders of regions. This module moves placement's own, which
 //! also leaves a node whose store is slow or failing.
 
-use quorate_proto::{NodeId, RegionId, Role, StoreId};
-use quorate_wire::placement::Condition;
-use quorate_wire::placement_state::DrainStore;
-use quorate_wire::reason;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement::Condition;
+use quorate_proto::wire::placement_state::DrainStore;
+use quorate_proto::{NodeId, RegionId, Role, StoreId, reason};
 use thiserror::Error;
 
 use super::placement_membership::{PlacementGroupStep, placement_group};

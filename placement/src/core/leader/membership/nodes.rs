@@ -2,10 +2,9 @@
 
 use quorate_advice as advice;
 use quorate_consensus::time::Instant;
-use quorate_proto::{NodeId, StoreId};
-use quorate_wire::phrase;
-use quorate_wire::placement::{NodeReport, NodeStatus};
-use quorate_wire::placement_state::RegisterNode;
+use quorate_proto::wire::placement::{NodeReport, NodeStatus};
+use quorate_proto::wire::placement_state::RegisterNode;
+use quorate_proto::{NodeId, StoreId, phrase};
 
 use super::Membership;
 use super::store::RemoveRefusal;

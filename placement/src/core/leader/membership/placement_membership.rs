@@ -11,8 +11,8 @@
 
 use quorate_consensus::members::MAX_BEHIND;
 use quorate_consensus::view::unapplied;
+use quorate_proto::version::Feature;
 use quorate_proto::{NodeId, PeerId, Role};
-use quorate_wire::version::Feature;
 
 use super::Membership;
 use crate::core::changes::lifecycle::{

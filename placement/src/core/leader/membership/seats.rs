@@ -3,11 +3,10 @@
 
 use std::time::Duration;
 
+use quorate_proto::phrase::{self, Phrase, Subject};
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement_state::OfferSeat;
 use quorate_proto::{NodeId, StoreId};
-use quorate_wire::phrase;
-use quorate_wire::phrase::{Phrase, Subject};
-use quorate_wire::placement_state::OfferSeat;
-use quorate_wire::version::Feature;
 
 use super::Membership;
 use super::placement_membership::{change_placement_member, placement_group};

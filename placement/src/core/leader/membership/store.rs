@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use quorate_advice as advice;
 use quorate_consensus::time::Instant;
-use quorate_proto::{Peer, RegionId, Role, StoreId};
-use quorate_wire::placement::StoreOutlook;
-use quorate_wire::placement::store_outlook::Removal;
-use quorate_wire::reason;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement::StoreOutlook;
+use quorate_proto::wire::placement::store_outlook::Removal;
+use quorate_proto::{Peer, RegionId, Role, StoreId, reason};
 use thiserror::Error;
 
 use super::Membership;

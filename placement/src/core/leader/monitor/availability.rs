@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use quorate_consensus::host::conditions::ConditionKind;
 use quorate_consensus::time::Instant;
+use quorate_proto::wire::placement::{BrokenLink, Condition};
 use quorate_proto::{Peer, RegionId, StoreId};
-use quorate_wire::placement::{BrokenLink, Condition};
 
 use super::HealthMonitor;
 use crate::core::cluster::nodes::MIN_REDUNDANT_NODES;

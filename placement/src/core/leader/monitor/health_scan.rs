@@ -11,8 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use quorate_proto::wire::placement::{BrokenLink, Condition, NeededStore};
 use quorate_proto::{Peer, RegionId, Role, StoreId, Term};
-use quorate_wire::placement::{BrokenLink, Condition, NeededStore};
 
 use super::HealthMonitor;
 use super::availability::{LiveStores, ReplicaHealth, is_under_replicated, store_conditions};

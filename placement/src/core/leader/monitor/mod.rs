@@ -16,8 +16,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
+use quorate_proto::wire::placement::{
+    ConditionReport, DiskLatencyReport, SaturatedStore, Saturation,
+};
 use quorate_proto::{Peer, RegionId, StoreId};
-use quorate_wire::placement::{ConditionReport, DiskLatencyReport, SaturatedStore, Saturation};
 
 use super::clock::Moment;
 use super::journal::Journal;

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use quorate_consensus::members::MAX_BEHIND;
 use quorate_consensus::view::unapplied;
+use quorate_proto::wire::placement::ReadinessRequest;
 use quorate_proto::{NodeId, RegionId, Role, StoreId};
-use quorate_wire::placement::ReadinessRequest;
 
 use super::HealthMonitor;
 use super::availability::{LiveStores, ReplicaHealth, rule_conditions};

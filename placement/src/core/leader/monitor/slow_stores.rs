@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement::Condition;
 use quorate_proto::{RegionId, StoreId};
-use quorate_wire::placement::Condition;
-use quorate_wire::version::Feature;
 
 use super::HealthMonitor;
 use crate::core::changes::operators::{OperatorController, OperatorGoal, OperatorOutcome};

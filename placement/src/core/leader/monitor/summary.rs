@@ -5,9 +5,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use quorate_proto::text::plural;
+use quorate_proto::wire::placement as wire;
+use quorate_proto::wire::placement::list_regions_request::Order;
 use quorate_proto::{KeyRange, Peer, Role, StoreId};
-use quorate_wire::placement as wire;
-use quorate_wire::placement::list_regions_request::Order;
 
 use super::HealthMonitor;
 use super::availability::{ReplicaHealth, is_under_replicated, quorum_advice};

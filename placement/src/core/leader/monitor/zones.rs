@@ -7,10 +7,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_proto::wire::placement::zone_risk::Cause;
+use quorate_proto::wire::placement::zone_tolerance::Obstacle;
+use quorate_proto::wire::placement::{ZoneRisk, ZoneTolerance};
 use quorate_proto::{NodeId, Peer, Role, StoreId};
-use quorate_wire::placement::zone_risk::Cause;
-use quorate_wire::placement::zone_tolerance::Obstacle;
-use quorate_wire::placement::{ZoneRisk, ZoneTolerance};
 
 use super::availability::LiveStores;
 use crate::core::cluster::hosts::host_of;

@@ -18,8 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
+use quorate_proto::wire::placement as wire;
 use quorate_proto::{Region, RegionId, StoreId, Tso};
-use quorate_wire::placement as wire;
 
 use super::clock::Moment;
 use super::ids::MAX_PLAUSIBLE_ID;

@@ -3,9 +3,9 @@
 use std::cmp::Reverse;
 
 use quorate_consensus::time::Instant;
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::placement as wire;
 use quorate_proto::{KeyRange, Region, RegionId, StoreId};
-use quorate_wire::placement as wire;
-use quorate_wire::version::{Feature, allows};
 
 use super::Reports;
 use crate::core::cluster::tree::RegionStatus;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use quorate_consensus::host::conditions::DATA_LOST;
 use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
-use quorate_wire::placement::ConditionReport;
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::placement::ConditionReport;
 
 use super::Reports;
 use crate::core::cluster::events::PendingEvent;

@@ -4,9 +4,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_proto::StoreId;
-use quorate_wire::phrase;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
+use quorate_proto::{StoreId, phrase};
 
 use super::Rounds;
 use super::settling::region_work;

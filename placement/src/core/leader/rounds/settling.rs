@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_consensus::time::Instant;
 use quorate_proto::Peer;
 use quorate_proto::text::plural;
-use quorate_wire::placement as wire;
+use quorate_proto::wire::placement as wire;
 
 use super::Rounds;
 use crate::core::changes::lifecycle::{MemberRecord, MemberState};

@@ -1,7 +1,7 @@
 //! Builds the view of the cluster from which checkers and schedulers plan.
 
 use quorate_proto::RegionId;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
 
 use super::Rounds;
 use crate::core::leader::facts::Facts;

@@ -6,8 +6,8 @@
 //! controller only after the records and the operator that require it are replicated, and, unless a
 //! user has requested it, only if the [`RuleGuard`] accepts it.
 
+use quorate_proto::version::Feature;
 use quorate_proto::{NodeId, PeerId, RegionId, Role, StoreId};
-use quorate_wire::version::Feature;
 
 use super::RunningChanges;
 use crate::core::changes::lifecycle::{

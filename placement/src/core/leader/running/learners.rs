@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_proto::version::Feature;
 use quorate_proto::{KeyRange, NodeId, RegionId, Role, StoreId};
-use quorate_wire::version::Feature;
 
 use super::RunningChanges;
 use crate::core::changes::lifecycle::{

@@ -7,8 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_proto::version::Feature;
 use quorate_proto::{KeyRange, PeerId, Region, RegionId};
-use quorate_wire::version::Feature;
 
 use super::span_index::SpanIndex;
 use crate::core::changes::lifecycle::{

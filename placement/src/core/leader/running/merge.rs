@@ -6,7 +6,7 @@
 //! frozen.
 
 use quorate_proto::RegionId;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
 
 use super::RunningChanges;
 use crate::core::changes::operators::{

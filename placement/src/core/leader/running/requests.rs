@@ -1,7 +1,7 @@
 //! Administrative requests. Each is validated first; a refusal names the rule that it violates.
 
+use quorate_proto::version::Feature;
 use quorate_proto::{NodeId, RegionId, Role, StoreId};
-use quorate_wire::version::Feature;
 use thiserror::Error;
 
 use super::{PLACEMENT_GROUP, RunningChanges};

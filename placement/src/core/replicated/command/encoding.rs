@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use prost::Message;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement_state::command::Kind;
+use quorate_proto::wire::{metapb, placement_state as wire};
 use quorate_proto::{NodeId, Region, StoreId, Term};
-use quorate_wire::metapb;
-use quorate_wire::placement_state::{self as wire, command::Kind};
-use quorate_wire::version::Feature;
 
 use super::{
     BadCommand, CLUSTER_VERSION, Command, MAX_IDS, MAX_SAVED_REGIONS, MemberJoinRequest,

@@ -1,11 +1,10 @@
 //! Members of the placement group, their join requests, and the reasons for refusing a join.
 
 use quorate_consensus::members;
-use quorate_proto::{NodeId, PeerId, Role};
-use quorate_wire::metapb::PeerRole;
-use quorate_wire::placement_state as wire;
-use quorate_wire::reason;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::metapb::PeerRole;
+use quorate_proto::wire::placement_state as wire;
+use quorate_proto::{NodeId, PeerId, Role, reason};
 use thiserror::Error;
 
 use super::BadCommand;

@@ -5,14 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use quorate_proto::{InvalidRegion, NodeId, RegionId, Role, StoreId};
-use quorate_wire::access::{Password, RoleChange};
-use quorate_wire::placement::{KeyspaceChange, QuotaUpdate};
-use quorate_wire::placement_state::{
+use quorate_proto::wire::access::{Password, RoleChange};
+use quorate_proto::wire::placement::{KeyspaceChange, QuotaUpdate};
+use quorate_proto::wire::placement_state::{
     BeginEra, ChangeReceipt, DisputeKeys, DrainStore, HoldLeader, OfferSeat, PauseScheduler,
     RegisterNode,
 };
-use quorate_wire::reason;
+use quorate_proto::{InvalidRegion, NodeId, RegionId, Role, StoreId, reason};
 use thiserror::Error;
 
 pub(crate) use self::encoding::{labels_from_wire, labels_to_wire};

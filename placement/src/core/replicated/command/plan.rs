@@ -6,11 +6,10 @@
 
 use std::time::Duration;
 
-use quorate_proto::{Epoch, KeyRange, NodeId, PeerId, RegionId, StoreId, Term};
-use quorate_wire::legacy;
-use quorate_wire::placement_state::goal::{self, Kind};
-use quorate_wire::placement_state::{self as wire, LifecycleState as Stage};
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement_state::goal::{self, Kind};
+use quorate_proto::wire::placement_state::{self as wire, LifecycleState as Stage};
+use quorate_proto::{Epoch, KeyRange, NodeId, PeerId, RegionId, StoreId, Term, legacy};
 
 use super::scheduling_fields::{ended_from_wire, ended_to_wire};
 use super::{BadCommand, Plan};

@@ -1,7 +1,7 @@
 //! Protobuf encoding of safe points.
 
 use quorate_proto::Tso;
-use quorate_wire::placement_state as wire;
+use quorate_proto::wire::placement_state as wire;
 
 use crate::core::cluster::safe_points::{
     SafePointChange, SafePoints, ServiceSafePoint, ServiceSafePoints,

@@ -5,8 +5,8 @@
 //! cluster version that can represent them, and a [`Plan`] that contains them.
 
 use quorate_proto::StoreId;
-use quorate_wire::placement_state as wire;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement_state as wire;
 
 use super::{BadCommand, Plan};
 use crate::core::changes::lifecycle::{LearnerPurpose, MemberRecord};

@@ -8,12 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_engine::WriteBatch;
-use quorate_proto::StoreId;
 use quorate_proto::access::{AccessRole, AccessRules, Permissions, Principal, RoleGrant};
-use quorate_wire::access::{Password, RoleBinding, RoleBindings, RoleChange};
-use quorate_wire::placement::{KeyspaceChange, Quota, SavedConfiguration, SavedSetting};
-use quorate_wire::version::Feature;
-use quorate_wire::{quota, reason};
+use quorate_proto::version::Feature;
+use quorate_proto::wire::access::{Password, RoleBinding, RoleBindings, RoleChange};
+use quorate_proto::wire::placement::{KeyspaceChange, Quota, SavedConfiguration, SavedSetting};
+use quorate_proto::{StoreId, quota, reason};
 
 use super::ClusterState;
 use super::quotas::MAX_QUOTAS;

@@ -3,9 +3,8 @@
 //! They are recorded as ranges, because a difference outlasts the splits and merges of its region.
 
 use quorate_engine::WriteBatch;
-use quorate_proto::KeyRange;
-use quorate_range_set::RangeSet;
-use quorate_wire::placement_state::{DisputeKeys, DisputedKeys};
+use quorate_proto::wire::placement_state::{DisputeKeys, DisputedKeys};
+use quorate_proto::{KeyRange, RangeSet};
 
 use super::ClusterState;
 use crate::core::replicated::command::CommandOutcome;

@@ -3,8 +3,8 @@
 
 use quorate_engine::WriteBatch;
 use quorate_proto::history::{MAX_ERAS, TAGS, TimestampEra, TimestampHistory};
-use quorate_wire::placement_state::BeginEra;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement_state::BeginEra;
 
 use super::ClusterState;
 use crate::core::replicated::command::CommandOutcome;

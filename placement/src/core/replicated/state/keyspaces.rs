@@ -2,9 +2,9 @@
 
 use quorate_engine::WriteBatch;
 use quorate_proto::keyspace;
-use quorate_wire::access::{RoleBindings, RoleChange};
-use quorate_wire::placement::KeyspaceChange;
-use quorate_wire::placement::keyspace_entry::State;
+use quorate_proto::wire::access::{RoleBindings, RoleChange};
+use quorate_proto::wire::placement::KeyspaceChange;
+use quorate_proto::wire::placement::keyspace_entry::State;
 
 use super::ClusterState;
 use crate::core::cluster::keyspaces::KeyspaceRegistry;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use quorate_engine::WriteBatch;
+use quorate_proto::wire::placement_state::{self as wire, DrainStore, HoldLeader};
 use quorate_proto::{KeyRange, StoreId};
-use quorate_wire::placement_state::{self as wire, DrainStore, HoldLeader};
 
 use super::ClusterState;
 use crate::core::replicated::command::CommandOutcome;

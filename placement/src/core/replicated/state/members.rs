@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 
 use quorate_consensus::members::{self, check_members};
 use quorate_engine::WriteBatch;
+use quorate_proto::version::{Feature, allows};
 use quorate_proto::{NodeId, Role};
-use quorate_wire::version::{Feature, allows};
 
 use super::ClusterState;
 use crate::core::replicated::command::{

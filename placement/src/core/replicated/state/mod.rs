@@ -15,11 +15,10 @@ use std::sync::Arc;
 use quorate_engine::{EngineError, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
 use quorate_proto::history::TimestampHistory;
-use quorate_proto::{NodeId, Region, RegionId, StoreId, Tso};
-use quorate_range_set::RangeSet;
-use quorate_wire::access::PasswordList;
-use quorate_wire::placement::QuotaList;
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::access::PasswordList;
+use quorate_proto::wire::placement::QuotaList;
+use quorate_proto::{NodeId, RangeSet, Region, RegionId, StoreId, Tso};
 
 use super::command::{Command, CommandOutcome, MemberCandidate, PlacementMember};
 use super::operator_history::EndedOperators;

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use quorate_engine::WriteBatch;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement_state::{OfferSeat, RegisterNode};
 use quorate_proto::{NodeId, StoreId};
-use quorate_wire::placement_state::{OfferSeat, RegisterNode};
-use quorate_wire::version::Feature;
 
 use super::ClusterState;
 use crate::core::cluster::nodes::NodeInfo;

@@ -3,7 +3,7 @@
 
 use quorate_engine::WriteBatch;
 use quorate_proto::access::{ANONYMOUS, AccessRole, MAX_GRANTS, RoleGrant};
-use quorate_wire::access::{Password, PasswordList, RoleBinding};
+use quorate_proto::wire::access::{Password, PasswordList, RoleBinding};
 
 use super::ClusterState;
 use crate::core::replicated::command::CommandOutcome;

@@ -2,10 +2,9 @@
 //! joining and leaving members, to the list of slow stores, and to the event log.
 
 use quorate_engine::WriteBatch;
-use quorate_proto::PeerId;
-use quorate_wire::placement_state::PauseScheduler;
-use quorate_wire::reason;
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::placement_state::PauseScheduler;
+use quorate_proto::{PeerId, reason};
 
 use super::ClusterState;
 use crate::core::replicated::command::{CLUSTER_VERSION, Command, Plan};

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_engine::WriteBatch;
-use quorate_wire::keys::{ETCD_PREFIX, Scope};
-use quorate_wire::placement::keyspace_entry::State;
-use quorate_wire::placement::{Quota, QuotaKeys, QuotaList, QuotaUpdate};
-use quorate_wire::quota;
-use quorate_wire::version::Feature;
+use quorate_proto::keys::{ETCD_PREFIX, Scope};
+use quorate_proto::quota;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement::keyspace_entry::State;
+use quorate_proto::wire::placement::{Quota, QuotaKeys, QuotaList, QuotaUpdate};
 
 use super::ClusterState;
 use crate::core::replicated::command::CommandOutcome;

@@ -8,10 +8,10 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use quorate_engine::WriteBatch;
-use quorate_wire::change_id::ChangeId;
-use quorate_wire::placement_state::ChangeReceipt;
-use quorate_wire::placement_state::change_receipt::Decision;
-use quorate_wire::version::Feature;
+use quorate_proto::change_id::ChangeId;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::placement_state::ChangeReceipt;
+use quorate_proto::wire::placement_state::change_receipt::Decision;
 
 use super::ClusterState;
 use crate::core::replicated::command::{Command, CommandOutcome};

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use quorate_engine::WriteBatch;
 use quorate_proto::access::AccessRules;
 use quorate_proto::keyspace;
-use quorate_wire::access::RoleChange;
-use quorate_wire::placement::keyspace_entry::State;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
+use quorate_proto::wire::access::RoleChange;
+use quorate_proto::wire::placement::keyspace_entry::State;
 
 use super::ClusterState;
 use crate::core::replicated::command::CommandOutcome;

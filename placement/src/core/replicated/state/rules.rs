@@ -1,7 +1,7 @@
 //! Prepares changes of the placement rules, so that every member applies them alike.
 
-use quorate_wire::reason;
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::reason;
+use quorate_proto::version::{Feature, allows};
 
 use super::ClusterState;
 use crate::core::cluster::rule::{Rule, RuleFinding, RuleHazard, RuleSet};

@@ -2,7 +2,7 @@
 
 use quorate_engine::WriteBatch;
 use quorate_proto::Tso;
-use quorate_wire::version::Feature;
+use quorate_proto::version::Feature;
 
 use super::ClusterState;
 use crate::core::cluster::safe_points::{SafePointChange, SafePoints, ServiceSafePoints};

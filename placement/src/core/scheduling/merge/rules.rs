@@ -6,8 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_proto::{KeyRange, Role, StoreId};
-use quorate_wire::keys;
+use quorate_proto::{KeyRange, Role, StoreId, keys};
 
 use crate::core::changes::operators::MergeError;
 use crate::core::cluster::stores::StoreState;

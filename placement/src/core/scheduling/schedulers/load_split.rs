@@ -22,9 +22,8 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::backoff::Backoff;
-use quorate_proto::{KeyRange, Region, RegionId, StoreId};
-use quorate_wire::reason;
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::{KeyRange, Region, RegionId, StoreId, reason};
 
 use super::overload::{Overload, chance};
 use super::relief::payback;

@@ -1,9 +1,9 @@
 //! Whether a cluster of nodes survives the loss of a zone.
 
+use quorate_proto::wire::placement::ZoneTolerance;
+use quorate_proto::wire::placement::zone_risk::Cause;
+use quorate_proto::wire::placement::zone_tolerance::Obstacle;
 use quorate_proto::{Role, StoreId};
-use quorate_wire::placement::ZoneTolerance;
-use quorate_wire::placement::zone_risk::Cause;
-use quorate_wire::placement::zone_tolerance::Obstacle;
 
 use super::{Cluster, Nodes};
 

@@ -8,8 +8,8 @@ use quorate_placement::core::changes::operators::{OperatorStep, Order};
 use quorate_placement::core::cluster::policy::FULL_REGION_BYTES;
 use quorate_placement::core::cluster::report::OrderRefusal;
 use quorate_placement::core::replicated::command::{Command, CommandOutcome};
+use quorate_proto::wire::placement::{RegionTraffic, TrafficCounts};
 use quorate_proto::{PeerId, Region, RegionId, StoreId};
-use quorate_wire::placement::{RegionTraffic, TrafficCounts};
 use rand::RngExt as _;
 
 use super::keys::{KEYS, has_versions, key, keys_of, number, overlap, table};

@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
+use quorate_proto::wire::placement::SafePoints;
 use quorate_proto::{RegionId, Term, Tso};
-use quorate_wire::placement::SafePoints;
 
 use super::{Agent, AgentEffect};
 use crate::core::execution::result::RequestResult;

@@ -30,9 +30,9 @@ use quorate_consensus::members::GroupMember;
 use quorate_consensus::time::Instant;
 use quorate_engine::EngineError;
 use quorate_proto::backoff::Backoff;
+use quorate_proto::wire::kvrpcpb::LockInfo;
+use quorate_proto::wire::placement::{SplitIds, StoreOrders, StoreReport};
 use quorate_proto::{NodeId, PeerId, Region, RegionId, Term};
-use quorate_wire::kvrpcpb::LockInfo;
-use quorate_wire::placement::{SplitIds, StoreOrders, StoreReport};
 
 use self::drain::LeaderDrain;
 use self::gc::GcState;

@@ -9,13 +9,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
-use quorate_proto::{Epoch, PeerId, RegionId, StoreId, Term};
-use quorate_wire::generation::MAX_RAISED;
-use quorate_wire::legacy;
-use quorate_wire::metapb::RegionEpoch;
-use quorate_wire::placement::order::Step;
-use quorate_wire::placement::{self as wire, DestroyPeerStep};
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::generation::MAX_RAISED;
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::metapb::RegionEpoch;
+use quorate_proto::wire::placement::order::Step;
+use quorate_proto::wire::placement::{self as wire, DestroyPeerStep};
+use quorate_proto::{Epoch, PeerId, RegionId, StoreId, Term, legacy};
 
 use super::{Agent, AgentEffect, OUTCOME_UNKNOWN};
 use crate::core::background::merge::{self, MergeError};

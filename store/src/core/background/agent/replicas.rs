@@ -22,8 +22,8 @@ use std::sync::Arc;
 use quorate_consensus::api::{OutgoingMessage, UnknownPeer};
 use quorate_consensus::time::Instant;
 use quorate_proto::region::lower_end;
+use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{KeyRange, PeerId, Region, RegionId};
-use quorate_wire::peer::Envelope;
 
 use super::{Agent, AgentEffect};
 use crate::core::background::peers;

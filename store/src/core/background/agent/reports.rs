@@ -13,8 +13,8 @@ use std::time::Duration;
 use prost::Message;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::{KNOWN_VERSION, MAX_FRAME_BYTES};
+use quorate_proto::wire::placement::{OrderRefusal, RegionReport, StoreOrders, StoreReport};
 use quorate_proto::{RegionId, Role};
-use quorate_wire::placement::{OrderRefusal, RegionReport, StoreOrders, StoreReport};
 
 use super::super::backoff::RetryState;
 use super::{Agent, AgentEffect, AgentOptions};

@@ -11,8 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_engine::{Engine, EngineError};
+use quorate_proto::wire::placement::SplitIds;
 use quorate_proto::{Region, RegionId};
-use quorate_wire::placement::SplitIds;
 
 use super::orders::ProposalPurpose;
 use super::sizes::SizeScans;

@@ -14,8 +14,9 @@ use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_engine::{Cf, EngineError, Reader};
 use quorate_proto::RegionId;
-use quorate_wire::command::{Command, Expire, command::Raw};
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::command::command::Raw;
+use quorate_proto::wire::command::{Command, Expire};
 
 use super::orders::ProposalPurpose;
 use super::{Agent, AgentEffect, Measurement};

@@ -14,10 +14,9 @@ mod sentinel;
 
 use bytes::Bytes;
 use quorate_engine::{EngineError, Reader};
-use quorate_proto::{Region, RegionId};
-use quorate_wire::command::SplitTo;
-use quorate_wire::keys;
-use quorate_wire::placement::{AskSplitRequest, SplitIds};
+use quorate_proto::wire::command::SplitTo;
+use quorate_proto::wire::placement::{AskSplitRequest, SplitIds};
+use quorate_proto::{Region, RegionId, keys};
 use thiserror::Error;
 
 pub(in crate::core) use self::load::{MIN_SAMPLES, plan_by_load};

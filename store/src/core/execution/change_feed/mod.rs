@@ -21,9 +21,9 @@ use parking_lot::Mutex;
 use quorate_budgets::Budget;
 use quorate_consensus::time::Instant;
 use quorate_engine::{Engine, EngineError};
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::change_feed::Position;
 use quorate_proto::{KeyRange, RegionId, StoreId};
-use quorate_wire::change_feed::Position;
-use quorate_wire::version::{Feature, allows};
 
 pub use self::read::FeedRead;
 pub(crate) use self::read::{reroute, retry};

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_proto::RegionId;
 use quorate_proto::limits::PAIR_OVERHEAD;
-use quorate_wire::kvrpcpb::KvPair;
+use quorate_proto::wire::kvrpcpb::KvPair;
 
 use super::AdmittedRead;
 use crate::core::format::region_error::RegionError;

@@ -9,8 +9,8 @@
 //! linearizable, so they report the key as absent at once.
 
 use bytes::Bytes;
-use quorate_wire::kvrpcpb::RawGetKeyTtlResponse;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::kvrpcpb::RawGetKeyTtlResponse;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::{AdmittedRead, ReadError, ReadGuarantee, ReadMode, ReadPath, RegionError, stale};
 use crate::core::format::command;

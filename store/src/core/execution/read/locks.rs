@@ -1,8 +1,8 @@
 //! Serves `ScanLock` on the read path, without latches. This is the fallback if the response is too
 //! large for the transaction scheduler to build while it holds a latch on the range.
 
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::{KeyRange, Tso};
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::{AdmittedRead, ReadError, ReadPath};
 use crate::core::format::region_error::RegionError;

@@ -39,7 +39,7 @@ use quorate_consensus::view::Lease;
 use quorate_engine::{Cf, Engine, EngineError};
 use quorate_proto::RegionId;
 use quorate_proto::limits::{MAX_ANSWER_BYTES, MAX_READ_BYTES};
-use quorate_wire::kvrpcpb::{Context, KvPair};
+use quorate_proto::wire::kvrpcpb::{Context, KvPair};
 use thiserror::Error;
 
 use self::collect::Collector;

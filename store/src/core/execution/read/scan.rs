@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use quorate_engine::{Cf, Direction, Reader};
 use quorate_proto::region::lower_end;
-use quorate_wire::kvrpcpb::{KeyRange, RawBatchScanRequest, RawScanRequest};
+use quorate_proto::wire::kvrpcpb::{KeyRange, RawBatchScanRequest, RawScanRequest};
 
 use super::collect::PairSink;
 use super::{AdmittedRead, AdmittedRegion, ReadError, ReadMode};

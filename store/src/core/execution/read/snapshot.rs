@@ -6,9 +6,9 @@
 
 use bytes::Bytes;
 use quorate_engine::{Cf, Reader};
+use quorate_proto::wire::kvrpcpb::ScanResponse;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::{RegionId, Tso};
-use quorate_wire::kvrpcpb::ScanResponse;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::collect::{Collector, PairSink};
 use super::{AdmittedRead, LockScan, RawScan, ReadError, ReadMode, ReadPath, TxnRead};

@@ -17,8 +17,8 @@ use quorate_consensus::liveness::quiescence::QuiescentPeriod;
 use quorate_consensus::liveness::{QuiescenceProof, quorum_time};
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::ClosedTimestamp;
+use quorate_proto::wire::kvrpcpb::Context;
 use quorate_proto::{NodeId, Role};
-use quorate_wire::kvrpcpb::Context;
 
 use super::{AdmittedRead, AdmittedRegion, ReadGuarantee, ReadPath, RegionError};
 

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use quorate_engine::{EngineError, NonBlocking, Reader};
 use quorate_proto::limits::{OutOfBounds, check_bound};
+use quorate_proto::wire::kvrpcpb::ScanRequest;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::{RegionId, Term, Tso, memcomparable};
-use quorate_wire::kvrpcpb::ScanRequest;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::{AdmittedRead, ReadError, ReadMode, ReadPath};
 

@@ -14,14 +14,13 @@
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
-use quorate_proto::KeyRange;
-use quorate_proto::RegionId;
 use quorate_proto::limits::PAIR_OVERHEAD;
-use quorate_wire::command::FeedRecord;
-use quorate_wire::kvrpcpb::Context;
-use quorate_wire::legacy;
-use quorate_wire::raw::{Change, ChangeTime, Cursor, WatchResponse, WatchTimes, change::Kind};
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::command::FeedRecord;
+use quorate_proto::wire::kvrpcpb::Context;
+use quorate_proto::wire::raw::change::Kind;
+use quorate_proto::wire::raw::{Change, ChangeTime, Cursor, WatchResponse, WatchTimes};
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::{KeyRange, RegionId, legacy};
 
 use super::{ReadError, ReadPath};
 use crate::core::execution::result::RequestResult;

@@ -7,8 +7,8 @@
 //! resolves the transaction before it responds.
 
 use quorate_proto::Tso;
-use quorate_wire::kvrpcpb::{KeyError, LockInfo};
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::kvrpcpb::{KeyError, LockInfo};
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::TxnCommand;
 

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use quorate_engine::WriteBatch;
 use quorate_proto::Tso;
-use quorate_wire::alignment::MAX_TIMESTAMPS;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::alignment::MAX_TIMESTAMPS;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::scheduler::{LatchHandle, TxnScheduler};
 use crate::core::execution::result::RequestFailure;

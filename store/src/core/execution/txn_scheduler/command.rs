@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_engine::{EngineError, Reader, WriteBatch};
-use quorate_proto::{KeyRange, Tso};
-use quorate_wire::kvrpcpb::{
+use quorate_proto::wire::kvrpcpb::{
     BatchRollbackResponse, CleanupResponse, DeleteRangeResponse, PessimisticRollbackResponse,
     ResolveLockResponse, ScanLockResponse,
 };
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::{KeyRange, Tso};
 
 use super::batch::BlindBatch;
 use super::key_deletion::KeyDeletion;

@@ -6,8 +6,8 @@
 //! each key, page by page.
 
 use quorate_engine::{EngineError, Reader, WriteBatch};
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::{KeyRange, RegionId, Tso};
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::command::Evaluation;
 use crate::core::format::keys;

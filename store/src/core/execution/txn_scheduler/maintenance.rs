@@ -10,9 +10,9 @@
 //! replicas stay identical.
 
 use quorate_engine::{EngineError, WriteBatch};
+use quorate_proto::wire::kvrpcpb::LockInfo;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::{KeyRange, Tso};
-use quorate_wire::kvrpcpb::LockInfo;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::command::Evaluation;
 use super::scheduler::LatchScope;

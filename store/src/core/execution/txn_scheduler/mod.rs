@@ -38,9 +38,9 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use quorate_consensus::time::Instant;
 use quorate_engine::Engine;
+use quorate_proto::wire::kvrpcpb::LockInfo;
+use quorate_proto::wire::placement::ReservationEntry;
 use quorate_proto::{KeyRange, RegionId, Tso};
-use quorate_wire::kvrpcpb::LockInfo;
-use quorate_wire::placement::ReservationEntry;
 
 pub(in crate::core) use self::batch::BlindBatch;
 pub(in crate::core) use self::command::{LockSelection, TxnCommand};

@@ -17,10 +17,9 @@ use quorate_consensus::time::Instant;
 use quorate_engine::EngineError;
 use quorate_proto::access::{AccessRole, Permissions, Principal};
 use quorate_proto::limits::check_bound;
-use quorate_proto::{KeyRange, Tso};
-use quorate_range_set::RangeSet;
-use quorate_wire::kvrpcpb;
-use quorate_wire::placement::ReservationEntry;
+use quorate_proto::wire::kvrpcpb;
+use quorate_proto::wire::placement::ReservationEntry;
+use quorate_proto::{KeyRange, RangeSet, Tso};
 
 use crate::core::format::region_error::RegionError;
 use crate::core::mvcc::{self, LockInfo, MvccError, MvccReader, encoded_range};

@@ -18,13 +18,12 @@ use quorate_engine::{Cf, Op, WriteBatch};
 use quorate_proto::limits::{
     MAX_BATCH_ITEMS, MAX_ENTRY_BYTES, OutOfBounds, SizeLimits, check_bound, check_key,
 };
-use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, Region, RegionId, Term, Tso};
-use quorate_wire::command::{
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::command::{
     ChangePeers, Command, CommitMerge, DeleteRange, PrepareMerge, RefuseMerge, RollbackMerge,
     Split, SplitTo, Write,
 };
-use quorate_wire::reason;
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, Region, RegionId, Term, Tso, reason};
 use thiserror::Error;
 
 pub(in crate::core) use self::writes::encode_writes;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use prost::encoding::{encode_varint, encoded_len_varint, message};
 use quorate_proto::limits::{MAX_BATCH_ITEMS, MAX_ENTRY_BYTES, check_key, check_value};
-use quorate_wire::raw::OperationId;
+use quorate_proto::wire::raw::OperationId;
 
 use super::field::OPERATION;
 use super::{CommandError, Stamp};

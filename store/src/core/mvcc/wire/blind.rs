@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use quorate_proto::Tso;
+use quorate_proto::alignment::{MAX_SEQUENCE_BYTES, MAX_SEQUENCE_VALUES};
 use quorate_proto::limits::check_value;
-use quorate_wire::alignment::{MAX_SEQUENCE_BYTES, MAX_SEQUENCE_VALUES};
-use quorate_wire::kvrpcpb::atomic_write::{Condition, Update};
-use quorate_wire::kvrpcpb::{
+use quorate_proto::wire::kvrpcpb::atomic_write::{Condition, Update};
+use quorate_proto::wire::kvrpcpb::{
     AtomicMismatch, AtomicWrite, Fence, PrewriteRequest, PrewriteResponse, ValueSequence,
 };
 

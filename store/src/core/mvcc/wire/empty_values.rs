@@ -9,7 +9,7 @@
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_engine::EngineError;
-use quorate_wire::kvrpcpb::{KeyError, ScanResponse};
+use quorate_proto::wire::kvrpcpb::{KeyError, ScanResponse};
 
 use super::responses::{key_error, scan_response};
 use crate::core::mvcc::view::ValueLocation;

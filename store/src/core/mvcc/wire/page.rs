@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_proto::limits::{MAX_ANSWER_BYTES, MAX_BATCH_ITEMS, MAX_SCAN_LIMIT};
-use quorate_wire::kvrpcpb::{self, ScanPage, ScanPageEnd, ScanRequest, ScanResponse};
+use quorate_proto::wire::kvrpcpb::{self, ScanPage, ScanPageEnd, ScanRequest, ScanResponse};
 
 use super::responses::{COMMIT_TS_BYTES, pairs};
 use crate::core::mvcc::count::count_rows;

@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use quorate_proto::alignment::Alignment;
 use quorate_proto::limits::{
     MAX_ENTRY_BYTES, MAX_KEY_BYTES, MAX_VALIDATED_READS, OutOfBounds, check_bound, check_value,
 };
-use quorate_proto::{KeyRange, Tso, memcomparable};
-use quorate_wire::alignment::Alignment;
-use quorate_wire::kvrpcpb::{
+use quorate_proto::wire::kvrpcpb::{
     self, CheckTxnStatusRequest, Context, IsolationLevel, Op, PessimisticLockRequest,
     PrewriteRequest, ResolveLockRequest, ScanRequest, TxnContext, pessimistic_lock_request,
     prewrite_request,
 };
+use quorate_proto::{KeyRange, Tso, memcomparable};
 
 use crate::core::format::route_tag;
 use crate::core::mvcc::{

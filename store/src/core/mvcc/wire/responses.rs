@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_proto::Tso;
-use quorate_wire::kvrpcpb::{
+use quorate_proto::wire::kvrpcpb::{
     self, Action, BatchGetResponse, CheckSecondaryLocksResponse, CheckTxnStatusResponse,
     CleanupResponse, CommitResponse, GetResponse, KeyError, KvPair, Op, PessimisticLockKeyResult,
     PessimisticLockResponse, PrewriteResponse, ScanLockResponse, ScanResponse,

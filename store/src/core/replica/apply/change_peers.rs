@@ -14,8 +14,8 @@
 use std::sync::Arc;
 
 use quorate_consensus::members::{Reconfigured, check_members, is_joint};
+use quorate_proto::wire::command::ChangePeers;
 use quorate_proto::{Epoch, Peer, Region, Role};
-use quorate_wire::command::ChangePeers;
 
 use super::{AppliedRegion, ApplyBatch, RegionChange};
 use crate::core::format::keys;

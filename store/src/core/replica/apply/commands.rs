@@ -5,9 +5,9 @@ use std::sync::Arc;
 use quorate_consensus::api::CommittedEntry;
 use quorate_consensus::worker::ApplyOutcome;
 use quorate_engine::{Cf, EngineError};
-use quorate_proto::{KeyRange, Region, Term};
-use quorate_wire::command::{Command, IngestFiles, Write, command::Raw};
-use quorate_wire::generation;
+use quorate_proto::wire::command::command::Raw;
+use quorate_proto::wire::command::{Command, IngestFiles, Write};
+use quorate_proto::{KeyRange, Region, Term, generation};
 
 use super::raw::DataWriter;
 use super::{AppliedRegion, AppliedRequest, Applier, ApplyBatch, ApplyResponse, undetermined};

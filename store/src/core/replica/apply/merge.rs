@@ -19,8 +19,8 @@ use quorate_consensus::members::is_joint;
 use quorate_consensus::multi_raft::durable_entries;
 use quorate_consensus::worker::ApplyOutcome;
 use quorate_engine::{EngineError, WriteBatch};
+use quorate_proto::wire::command::{CommitMerge, PrepareMerge, RollbackMerge};
 use quorate_proto::{Epoch, LogIndex, Region, RegionId, StoreId};
-use quorate_wire::command::{CommitMerge, PrepareMerge, RollbackMerge};
 
 use super::damage::empty_journals;
 use super::{AppliedRegion, Applier, ApplyBatch, BATCH_BYTES, RegionChange};

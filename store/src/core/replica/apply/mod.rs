@@ -40,9 +40,8 @@ use quorate_consensus::api::{ApplyTask, CommittedEntry, MergeNotice, NewGroup};
 use quorate_consensus::multi_raft::forget_group;
 use quorate_consensus::worker::{ApplyOutcome, ApplyProgress};
 use quorate_engine::{Cf, Damage, Engine, EngineError, WriteBatch};
-use quorate_proto::{KeyRange, LogIndex, PeerId, Region, RegionId, StoreId, Term};
-use quorate_range_set::RangeSet;
-use quorate_wire::command::ApplyState;
+use quorate_proto::wire::command::ApplyState;
+use quorate_proto::{KeyRange, LogIndex, PeerId, RangeSet, Region, RegionId, StoreId, Term};
 use rustc_hash::FxBuildHasher;
 
 use self::merge::AppliedMerge;

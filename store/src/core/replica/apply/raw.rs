@@ -7,10 +7,11 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use quorate_engine::{Cf, EngineError};
 use quorate_proto::KeyRange;
-use quorate_wire::command::{
-    Command, Expire, Increment, OperationRecord, Write, command::Raw, operation_record::Outcome,
-};
-use quorate_wire::raw::{Cursor, change::Kind};
+use quorate_proto::wire::command::command::Raw;
+use quorate_proto::wire::command::operation_record::Outcome;
+use quorate_proto::wire::command::{Command, Expire, Increment, OperationRecord, Write};
+use quorate_proto::wire::raw::Cursor;
+use quorate_proto::wire::raw::change::Kind;
 
 use super::{AppliedRegion, Applier, ApplyBatch, ApplyResponse};
 use crate::core::format::keys::corrupt;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_engine::{Cf, WriteBatch};
+use quorate_proto::wire::change_feed::HistoryGap;
+use quorate_proto::wire::command::{ApplyState, RegionState};
 use quorate_proto::{KeyRange, LogIndex, Region, RegionId, Term};
-use quorate_wire::change_feed::HistoryGap;
-use quorate_wire::command::{ApplyState, RegionState};
 
 use crate::core::format::keys;
 use crate::core::replica::snapshot::replicated_state;

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use quorate_consensus::api::NewGroup;
 use quorate_engine::EngineError;
 use quorate_proto::limits::INITIAL_INDEX;
-use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Term};
-use quorate_range_set::RangeSet;
-use quorate_wire::command::{ApplyState, Split};
+use quorate_proto::wire::command::{ApplyState, Split};
+use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, PeerId, RangeSet, Region, RegionId, Term};
 
 use super::damage::empty_journals;
 use super::{AppliedRegion, Applier, ApplyBatch, RegionChange};

@@ -18,8 +18,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use prost::Message;
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
+use quorate_proto::wire::command::{IngestFiles, PeerState};
 use quorate_proto::{Epoch, Region, RegionId};
-use quorate_wire::command::{IngestFiles, PeerState};
 
 pub use self::writer::{IngestError, IngestPlan, IngestWriter};
 use crate::core::format::command::{self, Stamp};

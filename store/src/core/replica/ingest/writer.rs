@@ -9,11 +9,11 @@ use prost::Message;
 use prost::encoding::{DecodeContext, decode_key};
 use quorate_engine::{Cf, Engine, EngineError, Op, Stage, WriteBatch};
 use quorate_proto::limits::{self, OutOfBounds};
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::command::{Command, IngestFiles};
+use quorate_proto::wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
+use quorate_proto::wire::kvrpcpb::Context;
 use quorate_proto::{Peer, StoreId, Term, Tso};
-use quorate_wire::command::{Command, IngestFiles};
-use quorate_wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
-use quorate_wire::kvrpcpb::Context;
-use quorate_wire::version::{Feature, allows};
 use thiserror::Error;
 
 use super::{WATCHED_REGION_ERROR, file_name};

@@ -21,8 +21,8 @@ use std::sync::Arc;
 use prost::Message;
 use quorate_consensus::api::NewGroup;
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
+use quorate_proto::wire::recovery::RecoveryOrder;
 use quorate_proto::{PeerId, Region, RegionId, StoreId};
-use quorate_wire::recovery::RecoveryOrder;
 use thiserror::Error;
 
 pub use self::survey::survey;

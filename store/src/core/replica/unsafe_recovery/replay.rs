@@ -14,9 +14,8 @@ use quorate_consensus::api::{ApplyTask, CommittedEntry};
 use quorate_consensus::multi_raft::{durable_entries, last_entry};
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::limits::INITIAL_INDEX;
-use quorate_proto::{KeyRange, LogIndex, Region, RegionId, StoreId};
-use quorate_range_set::RangeSet;
-use quorate_wire::command::{ApplyState, PeerState, RegionState};
+use quorate_proto::wire::command::{ApplyState, PeerState, RegionState};
+use quorate_proto::{KeyRange, LogIndex, RangeSet, Region, RegionId, StoreId};
 
 use super::survey::changes_epoch;
 use super::{ORDER_KEY, ParsedOrder};

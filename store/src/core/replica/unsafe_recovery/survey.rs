@@ -2,9 +2,9 @@
 
 use quorate_consensus::multi_raft::{durable_entries, last_entry};
 use quorate_engine::{EngineError, Reader};
+use quorate_proto::wire::command::{Command, PeerState};
+use quorate_proto::wire::recovery::{ReplicaId, ReplicaSurvey, StoreSurvey};
 use quorate_proto::{LogIndex, RegionId};
-use quorate_wire::command::{Command, PeerState};
-use quorate_wire::recovery::{ReplicaId, ReplicaSurvey, StoreSurvey};
 
 use crate::core::format::command::Commands;
 use crate::core::format::keys;

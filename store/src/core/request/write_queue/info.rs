@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_budgets::ClientId;
 use quorate_consensus::time::Instant;
 use quorate_proto::RegionId;
-use quorate_wire::kvrpcpb::Context;
+use quorate_proto::wire::kvrpcpb::Context;
 
 use crate::core::execution::result::RequestFailure;
 use crate::core::request::{PendingOp, Sender, check_not_stalled};

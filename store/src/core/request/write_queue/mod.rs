@@ -34,7 +34,7 @@ use std::time::Duration;
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{BEHIND, DiskLoad};
 use quorate_proto::RegionId;
-pub use quorate_wire::placement::Saturation;
+pub use quorate_proto::wire::placement::Saturation;
 use slotmap::SlotMap;
 
 pub(super) use self::info::{SMALL_WRITE_BYTES, WriteIdentity};

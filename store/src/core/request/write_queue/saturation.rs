@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
-use quorate_wire::placement::Saturation;
+use quorate_proto::wire::placement::Saturation;
 
 use super::info::Waiter;
 

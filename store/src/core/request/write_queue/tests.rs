@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use quorate_budgets::ClientId;
 use quorate_consensus::liveness::pressure::Pressure;
 use quorate_proto::StoreId;
-use quorate_wire::kvrpcpb::Context;
+use quorate_proto::wire::kvrpcpb::Context;
 
 use super::*;
 

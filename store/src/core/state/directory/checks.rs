@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_consensus::api::NewGroup;
 use quorate_consensus::view::GroupView;
+use quorate_proto::wire::kvrpcpb::Context;
 use quorate_proto::{LogIndex, Peer, PeerId, Region, RegionId, StoreId, Term};
-use quorate_wire::kvrpcpb::Context;
 
 use super::merging::merged_by_snapshot;
 use super::{LocalRegion, RegionConflict, RegionDirectory, ReplicaState};

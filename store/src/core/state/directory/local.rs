@@ -7,8 +7,8 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use quorate_consensus::changed::ChangedGroups;
 use quorate_consensus::view::GroupView;
+use quorate_proto::wire::change_feed::HistoryGap;
 use quorate_proto::{Epoch, Peer, PeerId, Region, RegionId, Tso};
-use quorate_wire::change_feed::HistoryGap;
 
 use super::merging::{MergedRegion, PendingMerge};
 use crate::core::mvcc::SpanCache;

@@ -8,8 +8,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_proto::{Epoch, LogIndex, PeerId, Region, RegionId};
-use quorate_wire::{command as wire, generation};
+use quorate_proto::wire::command as wire;
+use quorate_proto::{Epoch, LogIndex, PeerId, Region, RegionId, generation};
 
 use super::{LocalRegion, RegionConflict, RegionDirectory, RegionIndex, ReplicaState, Tombstone};
 

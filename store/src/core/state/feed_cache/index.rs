@@ -13,9 +13,8 @@ use std::task::{Poll, Waker};
 
 use bytes::Bytes;
 use quorate_budgets::Reservation;
-use quorate_proto::{KeyRange, Region, RegionId, Tso};
-use quorate_range_set::RangeSet;
-use quorate_wire::change_feed::{Position, ReadRequest, read_request};
+use quorate_proto::wire::change_feed::{Position, ReadRequest, read_request};
+use quorate_proto::{KeyRange, RangeSet, Region, RegionId, Tso};
 
 use super::log_pass::LogPass;
 use super::scan::ScanCursor;

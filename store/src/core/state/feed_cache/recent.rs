@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use prost::Message as _;
 use quorate_proto::RegionId;
-use quorate_wire::change_feed::Position;
-use quorate_wire::change_feed::page::Entry;
+use quorate_proto::wire::change_feed::Position;
+use quorate_proto::wire::change_feed::page::Entry;
 
 use crate::core::mvcc::Leadership;
 

@@ -16,8 +16,8 @@ pub mod watched;
 
 use bytes::Bytes;
 use quorate_engine::{EngineError, Reader, WriteBatch};
+use quorate_proto::wire::command::{FeedState, RawState};
 use quorate_proto::{KeyRange, memcomparable};
-use quorate_wire::command::{FeedState, RawState};
 
 use self::operations::Operations;
 pub use self::signals::RawRegionState;

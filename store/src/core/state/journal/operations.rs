@@ -14,8 +14,8 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_engine::{Cf, EngineError, Reader, WriteBatch};
 use quorate_proto::KeyRange;
-use quorate_wire::command::{OperationLog, OperationRecord};
-use quorate_wire::raw::OperationId;
+use quorate_proto::wire::command::{OperationLog, OperationRecord};
+use quorate_proto::wire::raw::OperationId;
 
 use crate::core::format::keys::corrupt;
 use crate::core::format::region_error::RegionError;

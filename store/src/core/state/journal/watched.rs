@@ -11,7 +11,7 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_engine::{Cf, EngineError, Reader, WriteBatch};
 use quorate_proto::KeyRange;
-use quorate_wire::kvrpcpb;
+use quorate_proto::wire::kvrpcpb;
 use rustc_hash::FxBuildHasher;
 
 use crate::core::format::keys::corrupt;

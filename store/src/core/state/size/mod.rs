@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_wire::quota::Measure;
+use quorate_proto::quota::Measure;
 
 use self::live::LiveSample;
 pub(in crate::core) use self::live::{LiveScan, VersionRemoval};

@@ -8,7 +8,8 @@ use bytes::{BufMut as _, Bytes};
 use futures::stream::{BoxStream, StreamExt as _};
 use http_body::{Body, Frame};
 use prost::Message as _;
-use quorate_wire::change_feed::{WatchResponse, watch_response::Event};
+use quorate_proto::wire::change_feed::WatchResponse;
+use quorate_proto::wire::change_feed::watch_response::Event;
 use tonic::Status;
 use tonic::codegen::http::HeaderMap;
 

@@ -8,9 +8,9 @@ use quorate_budgets::Budget;
 use quorate_client::change_feed::{FeedError, FeedEvent, FeedOptions};
 use quorate_client::{Error, Timestamp};
 use quorate_proto::KeyRange;
-use quorate_wire::change_feed::change_feed_server::{ChangeFeed, ChangeFeedServer};
-use quorate_wire::change_feed::watch_response::Event;
-use quorate_wire::change_feed::{Change, Commit, WatchRequest, WatchResponse};
+use quorate_proto::wire::change_feed::change_feed_server::{ChangeFeed, ChangeFeedServer};
+use quorate_proto::wire::change_feed::watch_response::Event;
+use quorate_proto::wire::change_feed::{Change, Commit, WatchRequest, WatchResponse};
 use tonic::body::Body;
 use tonic::{Code, Request, Response, Status};
 

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use quorate_budgets::{Budget, Reservation};
 use quorate_client::change_feed::PageBudget;
-use quorate_wire::change_feed::Page;
+use quorate_proto::wire::change_feed::Page;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::shell::in_flight::budget::share_name;

@@ -11,11 +11,11 @@ use quorate_budgets::Budget;
 use quorate_consensus::shell::clock;
 use quorate_engine::EngineError;
 use quorate_proto::limits::MAX_READ_BYTES;
+use quorate_proto::metadata::MAX_STREAMS;
+use quorate_proto::wire::change_feed::feed_source_server::{FeedSource, FeedSourceServer};
+use quorate_proto::wire::change_feed::read_response::Result as ReadResult;
+use quorate_proto::wire::change_feed::{ReadRequest, ReadResponse, WaitRequest, WaitResponse};
 use quorate_proto::{KeyRange, RegionId, Tso};
-use quorate_wire::change_feed::feed_source_server::{FeedSource, FeedSourceServer};
-use quorate_wire::change_feed::read_response::Result as ReadResult;
-use quorate_wire::change_feed::{ReadRequest, ReadResponse, WaitRequest, WaitResponse};
-use quorate_wire::metadata::MAX_STREAMS;
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 

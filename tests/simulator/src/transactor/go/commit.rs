@@ -1,13 +1,13 @@
 //! The commit protocols of the Go client: 2PC, async commit and 1PC.
 
 use bytes::Bytes;
-use quorate_tests::snapshot_isolation::Outcome;
-use quorate_wire::kvrpcpb::prewrite_request::PessimisticAction;
-use quorate_wire::kvrpcpb::{
+use quorate_proto::wire::kvrpcpb::prewrite_request::PessimisticAction;
+use quorate_proto::wire::kvrpcpb::{
     BatchRollbackRequest, CommitRequest, Mutation, PrewriteRequest, PrewriteResponse,
 };
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_tests::snapshot_isolation::Outcome;
 
 use super::GoClient;
 use super::routes::Undetermined;

@@ -1,11 +1,11 @@
 //! Pessimistic locks and transaction heartbeats.
 
 use bytes::Bytes;
-use quorate_wire::kvrpcpb::{
+use quorate_proto::wire::kvrpcpb::{
     Mutation, Op, PessimisticLockRequest, PessimisticRollbackRequest, TxnHeartBeatRequest,
 };
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::GoClient;
 use super::routes::Undetermined;

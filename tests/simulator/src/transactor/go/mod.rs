@@ -19,10 +19,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use futures::future::join;
+use quorate_proto::wire::kvrpcpb::{BatchGetRequest, GetRequest, KeyError, Mutation, ScanRequest};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_tests::snapshot_isolation::Outcome;
-use quorate_wire::kvrpcpb::{BatchGetRequest, GetRequest, KeyError, Mutation, ScanRequest};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use self::lock::changes_primary;
 use self::routes::{RegionCache, Undetermined};

@@ -1,12 +1,12 @@
 //! Percolator lock resolution: checks a lock's transaction and finishes it if its client is gone.
 
 use bytes::Bytes;
-use quorate_wire::kvrpcpb::{
+use quorate_proto::wire::kvrpcpb::{
     Action, CheckSecondaryLocksRequest, CheckTxnStatusRequest, CleanupRequest, LockInfo, Op,
     ResolveLockRequest,
 };
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::GoClient;
 use super::lock::changes_primary;

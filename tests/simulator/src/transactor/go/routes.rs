@@ -3,11 +3,11 @@
 
 use std::cell::RefCell;
 
+use quorate_proto::wire::errorpb;
+use quorate_proto::wire::kvrpcpb::TxnContext;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::{Peer, Region, memcomparable};
-use quorate_wire::errorpb;
-use quorate_wire::kvrpcpb::TxnContext;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use crate::client::host::{IoRequest, REQUEST_TIMEOUT, SimHandle};
 use crate::event_queue::MS;

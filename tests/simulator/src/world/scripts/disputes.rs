@@ -2,9 +2,9 @@
 
 use quorate_engine::{Cf, Engine as _, Reader as _, WriteBatch};
 use quorate_placement::core::cluster::stores::PersistedStoreState;
+use quorate_proto::wire::placement::CheckFinding;
 use quorate_store::core::format::keys::PLAIN;
 use quorate_store::core::replica::saved::{self, SavedReader};
-use quorate_wire::placement::CheckFinding;
 
 use super::{Outcome, S1, S2, S3, S4, SECOND};
 use crate::messages::PdRequest;

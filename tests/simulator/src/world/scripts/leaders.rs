@@ -2,10 +2,10 @@
 
 use quorate_consensus::api::RaftEvent;
 use quorate_placement::core::scheduling::checker;
+use quorate_proto::wire::peer::Envelope;
+use quorate_proto::wire::placement::change_peers_step::Change;
+use quorate_proto::wire::placement::order::Step;
 use quorate_proto::{NodeId, Role};
-use quorate_wire::peer::Envelope;
-use quorate_wire::placement::change_peers_step::Change;
-use quorate_wire::placement::order::Step;
 use raft::eraftpb::MessageType;
 
 use super::steps::{changes_members, replica_change};

@@ -1,8 +1,8 @@
 //! Scripts in which a quota must refuse writes for exactly as long as its keys fill it.
 
 use bytes::Bytes;
+use quorate_proto::wire::placement::{QuotaChange, QuotaKeys};
 use quorate_tests::etcd::{Request, Step};
-use quorate_wire::placement::{QuotaChange, QuotaKeys};
 
 use super::{Outcome, S1, S2, S3, SECOND};
 use crate::messages::{ClientOp, PdRequest};

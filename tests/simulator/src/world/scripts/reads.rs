@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use quorate_consensus::worker::Lane;
+use quorate_proto::wire::kvrpcpb::{GetRequest, Mutation, PrewriteRequest, TxnContext};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_proto::{NodeId, Tso};
 use quorate_tests::etcd::{Failure, Request, Step};
-use quorate_wire::kvrpcpb::{GetRequest, Mutation, PrewriteRequest, TxnContext};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::{Outcome, S1, S2, S4};
 use crate::messages::{Body, ClientOp, PdReply, PdRequest, SimEvent};

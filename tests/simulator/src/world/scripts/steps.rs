@@ -11,11 +11,11 @@ use quorate_placement::core::replicated::settings::PAUSED;
 use quorate_placement::core::scheduling::schedulers::{
     balance_leader, balance_region, hot_region, load_split,
 };
+use quorate_proto::wire::peer::Envelope;
+use quorate_proto::wire::placement::order::Step;
+use quorate_proto::wire::placement::{ChangeReplicaRequest, StoreReport};
 use quorate_proto::{NodeId, RegionId, Role, StoreId};
 use quorate_store::core::LocalRegion;
-use quorate_wire::peer::Envelope;
-use quorate_wire::placement::order::Step;
-use quorate_wire::placement::{ChangeReplicaRequest, StoreReport};
 use raft::eraftpb::EntryType;
 
 use super::{Outcome, S1, SECOND, Violated};

@@ -4,9 +4,9 @@ use quorate_placement::core::changes::lifecycle::LifecycleLimits;
 use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::scheduling::checker;
 use quorate_placement::core::scheduling::schedulers::evict_leader;
+use quorate_proto::wire::placement::order::Step;
+use quorate_proto::wire::placement::{RemoveStoreRequest, SplitStep};
 use quorate_proto::{NodeId, RegionId, Role};
-use quorate_wire::placement::order::Step;
-use quorate_wire::placement::{RemoveStoreRequest, SplitStep};
 
 use super::steps::{changes_members, replica_change};
 use super::{Outcome, S1, S2, S3, S4, SECOND};

@@ -13,11 +13,10 @@ use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::Lease;
 use quorate_engine::{EngineError, NonBlocking, Reader, WriteBatch};
-use quorate_proto::{KeyRange, Region, RegionId, StoreId, Term, Tso, memcomparable};
-use quorate_wire::kvrpcpb::{Context, NamedClient};
-use quorate_wire::reason;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::version::{Feature, allows};
+use quorate_proto::wire::kvrpcpb::{Context, NamedClient};
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::{KeyRange, Region, RegionId, StoreId, Term, Tso, memcomparable, reason};
 
 use self::blind::LockedBatch;
 use self::validation::UnvalidatedCommit;

@@ -8,8 +8,8 @@
 use bytes::Bytes;
 use quorate_engine::{EngineError, Reader};
 use quorate_proto::Tso;
-use quorate_wire::kvrpcpb::ValidatedRead;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_proto::wire::kvrpcpb::ValidatedRead;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::{TxnAdmission, TxnClock, TxnPhase, TxnTask};
 use crate::core::execution::result::RequestFailure;

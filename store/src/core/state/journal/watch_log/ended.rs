@@ -6,7 +6,8 @@
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_engine::{Cf, EngineError, Reader, WriteBatch};
-use quorate_wire::command::{FeedState, feed_state::Segment};
+use quorate_proto::wire::command::FeedState;
+use quorate_proto::wire::command::feed_state::Segment;
 
 use super::{RETENTION_MS, delete_records};
 use crate::core::format::keys::corrupt;

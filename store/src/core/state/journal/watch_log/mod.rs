@@ -18,8 +18,10 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_engine::{Cf, Direction, EngineError, Op, Reader, WriteBatch};
 use quorate_proto::KeyRange;
-use quorate_wire::command::{FeedRecord, FeedState, feed_state::Segment};
-use quorate_wire::raw::{Change, ChangeTime, Cursor, change::Kind};
+use quorate_proto::wire::command::feed_state::Segment;
+use quorate_proto::wire::command::{FeedRecord, FeedState};
+use quorate_proto::wire::raw::change::Kind;
+use quorate_proto::wire::raw::{Change, ChangeTime, Cursor};
 
 use self::ended::EndedSegments;
 pub(in crate::core) use self::thinning::has_lost;

@@ -11,8 +11,9 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_proto::KeyRange;
-use quorate_wire::command::{FeedRecord, LostChanges, ThinnedSpan};
-use quorate_wire::raw::{Change, ChangeTime, change::Kind};
+use quorate_proto::wire::command::{FeedRecord, LostChanges, ThinnedSpan};
+use quorate_proto::wire::raw::change::Kind;
+use quorate_proto::wire::raw::{Change, ChangeTime};
 
 use crate::core::state::journal::watched::bounding_range;
 

@@ -21,10 +21,9 @@ mod typed;
 
 use std::fmt;
 
+use crate::limits::MAX_KEY_BYTES;
+use crate::{KeyRange, RangeSet, keyspace, memcomparable};
 use bytes::Bytes;
-use quorate_proto::limits::MAX_KEY_BYTES;
-use quorate_proto::{KeyRange, keyspace, memcomparable};
-use quorate_range_set::RangeSet;
 
 pub use self::typed::{TypedKey, show, show_range};
 

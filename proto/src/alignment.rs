@@ -4,7 +4,8 @@
 //! Any 2^shift consecutive timestamps contain exactly one multiple of 2^shift. Whoever allocates
 //! such a block from placement therefore owns an aligned timestamp.
 
-use quorate_proto::{Tso, history::OVERFLOW_START};
+use crate::Tso;
+use crate::history::OVERFLOW_START;
 
 /// Maximum timestamps in one request to placement. More would not fit into the part of a
 /// millisecond that all eras share (`docs/design/damage.md#eras`).

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
+use crate::{KeyRange, key, keyspace, memcomparable};
 use bytes::Bytes;
-use quorate_proto::{KeyRange, key, keyspace, memcomparable};
 
 use super::{ETCD_DATA_PREFIX, KeyKind};
 

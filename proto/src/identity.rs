@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use quorate_proto::{NodeId, StoreId};
+use crate::{NodeId, StoreId};
 use tonic::Request;
 use tonic::codegen::http::{HeaderMap, HeaderValue};
 use tonic::metadata::MetadataMap;

@@ -9,11 +9,8 @@ use protox::prost_reflect::prost_types::FileDescriptorSet;
 use protox::prost_reflect::{DescriptorPool, Kind, MessageDescriptor};
 
 /// Returns the source of `request_type`, and of one function for each message that a request can
-/// contain. `is_extended` tells whether this crate has its own type for a protobuf path.
-pub(crate) fn generate(
-    files: &FileDescriptorSet,
-    is_extended: impl Fn(&str) -> bool,
-) -> Result<String, Box<dyn Error>> {
+/// contain.
+pub(crate) fn generate(files: &FileDescriptorSet) -> Result<String, Box<dyn Error>> {
     let pool = DescriptorPool::from_file_descriptor_set(files.clone())?;
     let mut pending = Vec::new();
     let mut code = String::from(
@@ -43,7 +40,7 @@ pub(crate) fn generate(
             let (number, is_list) = (field.number(), field.is_list());
             let (item, content) = match field.kind() {
                 Kind::Message(inner) if !field.is_map() => {
-                    let item = rust_type(&inner, is_extended(&format!(".{}", inner.full_name())));
+                    let item = rust_type(&inner);
                     if can_grow(&inner, &mut BTreeSet::new()) {
                         pending.push(inner.clone());
                         (item, format!("Message({})", function(&inner)))
@@ -57,9 +54,7 @@ pub(crate) fn generate(
                 Kind::Uint32 | Kind::Int32 | Kind::Bool | Kind::Enum(_) => {
                     ("u32".into(), "Varints".into())
                 }
-                _ => {
-                    Err(format!("add the type of {} to common/wire/shapes.rs", field.full_name()))?
-                }
+                _ => Err(format!("add the type of {} to proto/shapes.rs", field.full_name()))?,
             };
             writeln!(
                 arms,
@@ -96,9 +91,8 @@ fn function(message: &MessageDescriptor) -> String {
     message.full_name().to_snake_case()
 }
 
-fn rust_type(message: &MessageDescriptor, is_extended: bool) -> String {
-    let root = if is_extended { "crate" } else { "quorate_proto::wire" };
+fn rust_type(message: &MessageDescriptor) -> String {
     let mut path: Vec<_> = message.full_name().split('.').map(|it| it.to_snake_case()).collect();
     path.pop();
-    format!("{root}::{}::{}", path.join("::"), message.name().to_upper_camel_case())
+    format!("crate::wire::{}::{}", path.join("::"), message.name().to_upper_camel_case())
 }

@@ -14,7 +14,7 @@
 //! | 62 | [`RouteTag::Rounded`] |
 //! | 63 | zero, because Java's ids are signed |
 
-use quorate_proto::RegionId;
+use crate::RegionId;
 
 /// The highest connection number.
 pub const MAX_CONNECTION: u32 = (1 << 21) - 1;

@@ -10,7 +10,12 @@
 //!
 //! The table of versions in `docs/upgrades.md` is generated from the summaries here.
 
-use quorate_proto::{forwarding, history, limits};
+use crate::{forwarding, history, limits};
+
+/// The lowest cluster version at which this release serves. It still reads all older data.
+pub const FLOOR_VERSION: u32 = 19;
+/// The release that introduced [`FLOOR_VERSION`], which is the oldest that can run beside this one.
+pub const FLOOR_RELEASE: &str = "0.1.8";
 
 /// Returns true if a cluster at `version` may use `feature`. Version 0 means unknown, and allows
 /// nothing.
@@ -231,7 +236,7 @@ const _: () = {
 
 #[cfg(test)]
 mod tests {
-    use quorate_proto::limits::KNOWN_VERSION;
+    use crate::limits::KNOWN_VERSION;
     use quorate_tidy::{Workspace, tables};
 
     use super::*;
@@ -257,7 +262,7 @@ mod tests {
             table += &tables::row([&*features[0].0.since().to_string(), &summaries.join("; ")]);
         }
         table += &tables::row(["1", "the initial format"]);
-        let command = "scripts/cargo.sh test -p quorate-wire the_manual_lists_every_feature";
+        let command = "scripts/cargo.sh test -p quorate-proto the_manual_lists_every_feature";
         let (workspace, page) = (Workspace::open().unwrap(), "docs/upgrades.md");
         tables::check_tables(&workspace, page, &[("versions", table)], command).unwrap();
     }

@@ -4,8 +4,8 @@ use prost::bytes::Bytes;
 
 use super::FootprintError::{Malformed, TooLarge};
 use super::*;
-use crate::kvrpcpb::{KeyError, KvPair, Mutation};
-use crate::tikvpb::batch_commands_request::Request;
+use crate::wire::kvrpcpb::{KeyError, KvPair, Mutation};
+use crate::wire::tikvpb::batch_commands_request::Request;
 
 const LIMIT: usize = 4 << 20;
 

@@ -1,12 +1,12 @@
 //! Tests the old encodings against the public types, which have exactly the fields that older
 //! releases read and write.
 
-use quorate_proto::wire as old;
+use crate::wire as old;
 
 use super::*;
-use crate::peer::SupportEcho;
-use crate::placement::Order;
 use crate::transcode;
+use crate::wire::peer::SupportEcho;
+use crate::wire::placement::Order;
 
 /// Returns `message` as an older release sees it, and checks that it decodes to `message` again.
 fn seen_by_older<Old, New>(message: &New, encode: fn(&mut New), decode: fn(&mut New)) -> Old

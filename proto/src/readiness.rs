@@ -2,7 +2,7 @@
 
 use tonic::{Code, Response, Status};
 
-use crate::placement::ReadinessResponse;
+use crate::wire::placement::ReadinessResponse;
 
 /// Returns why the process is not ready, if it is not. A leader before release 0.1.3 cannot tell,
 /// which counts as ready, because a rolling upgrade would otherwise never reach that leader.

@@ -12,14 +12,15 @@
 //! | `WatchRequest.is_timed` | a tag in `limit_bytes` | always: the store's release is unknown |
 //! | `WatchResponse.times` | an extra last change | to older clients |
 
+use crate::limits::TIMED_WATCH_TAG;
 use prost::Message as _;
 use prost::bytes::Bytes;
-use quorate_proto::limits::TIMED_WATCH_TAG;
 
-use crate::peer::{Beat, Envelope, Vouch};
-use crate::placement::{SplitStep, StoreOrders, order::Step};
-use crate::raw::{Change, WatchRequest, WatchResponse, WatchTimes};
 use crate::version::{Feature, allows};
+use crate::wire::peer::{Beat, Envelope, Vouch};
+use crate::wire::placement::order::Step;
+use crate::wire::placement::{SplitStep, StoreOrders};
+use crate::wire::raw::{Change, WatchRequest, WatchResponse, WatchTimes};
 
 /// The reserved node ids in `Beat.vouches`.
 const EPOCH: u64 = 1 << 62;

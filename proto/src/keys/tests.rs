@@ -1,9 +1,9 @@
 //! Tests of the translation against its definition: a range of bounds holds a key if it contains
 //! the key's bound.
 
+use crate::key;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
-use quorate_proto::key;
 
 use super::*;
 

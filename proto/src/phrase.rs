@@ -5,9 +5,9 @@
 
 use std::fmt;
 
-use quorate_proto::{NodeId, RegionId, StoreId};
+use crate::{NodeId, RegionId, StoreId};
 
-use crate::placement::Mention;
+use crate::wire::placement::Mention;
 
 /// Concatenates texts, ids and phrases into a [`Phrase`](crate::phrase::Phrase).
 #[macro_export]

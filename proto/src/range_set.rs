@@ -1,6 +1,7 @@
 //! A set of keys, stored as ranges. As in [`KeyRange`], an empty end means that there is no bound.
 
 #[cfg(test)]
+#[path = "range_set_tests.rs"]
 mod tests;
 
 use std::borrow::Borrow;
@@ -9,8 +10,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
+use crate::KeyRange;
 use bytes::Bytes;
-use quorate_proto::KeyRange;
 
 /// The union of some key ranges.
 ///

@@ -1,11 +1,10 @@
 //! The meaning of a quota's keys and of its limit, which placement, stores, gateways and commands
 //! share.
 
-use quorate_proto::{KeyRange, key};
-use quorate_range_set::RangeSet;
+use crate::{KeyRange, RangeSet, key};
 
 use crate::keys::Scope;
-use crate::placement::{Quota, QuotaKeys, QuotaUsage};
+use crate::wire::placement::{Quota, QuotaKeys, QuotaUsage};
 
 /// The size that a quota limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,12 +9,12 @@
 #[path = "reason_tests.rs"]
 mod tests;
 
-use quorate_proto::access::AccessDenial;
-use quorate_proto::limits::KNOWN_VERSION;
-use quorate_proto::{RegionId, StoreId, Tso, key};
+use crate::access::AccessDenial;
+use crate::limits::KNOWN_VERSION;
+use crate::{RegionId, StoreId, Tso, key};
 
-use crate::placement::Quota;
 use crate::version::Feature;
+use crate::wire::placement::Quota;
 use crate::{phrase, quota};
 
 /// A cause that a reason reports.
