@@ -11,7 +11,6 @@ use std::fmt;
 
 use quorate_proto::identity::DEFAULT_NODE_PORT;
 use quorate_proto::phrase::Subject;
-use quorate_proto::version::Feature;
 use quorate_proto::{NodeId, StoreId};
 
 /// What to do in some condition.
@@ -138,16 +137,9 @@ pub fn prune_learners(count: u64) -> Advice {
         .when(format!("to remove {learners} of unknown purpose that no rule needs"))
 }
 
-/// Advises to extend the placement rules that miss transactional keys, at this cluster version.
-pub fn correct_rules(version: u32) -> Advice {
-    let needed = Feature::RuleScopes.since();
-    let action = match version < needed {
-        true => format!(
-            "upgrade every process, run `quorate settings set cluster_version={needed}`, and then"
-        ),
-        false => "run".to_owned(),
-    };
-    Advice::with_command(action, "settings correct-rules")
+/// Advises to extend the placement rules that miss transactional keys.
+pub fn correct_rules() -> Advice {
+    Advice::with_command("run", "settings correct-rules")
         .when("to move the missed keys under their rules")
 }
 

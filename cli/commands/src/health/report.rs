@@ -150,7 +150,7 @@ impl ClusterReport {
     /// Returns the advice to correct the rules that miss keys, if any of them can be corrected.
     pub(crate) fn rule_advice(&self) -> Option<Advice> {
         let can_correct = self.rule_warnings().iter().any(|it| !it.moves.is_empty());
-        can_correct.then(|| advice::correct_rules(self.status.cluster_version))
+        can_correct.then(advice::correct_rules)
     }
 
     /// Returns the number of regions in which no majority of the voters is known to run.
