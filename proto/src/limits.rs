@@ -2,8 +2,7 @@
 //!
 //! The limits depend on each other. A Raft command must hold the largest key and value with their
 //! framing ([`MAX_ENTRY_BYTES`]), a message between stores must hold that command along with others
-//! ([`MAX_FRAME_BYTES`]), and a response must hold the largest value ([`MAX_READ_BYTES`]). During
-//! an upgrade, a cluster uses the limits of its oldest release ([`SizeLimits`]).
+//! ([`MAX_FRAME_BYTES`]), and a response must hold the largest value ([`MAX_READ_BYTES`]).
 //!
 //! The `*_SINCE` constants repeat a part of the servers' table of features,
 //! `quorate_wire::version`, which checks them at compile time. New features are added only there.
@@ -62,8 +61,7 @@ pub const MAX_OPERATION_NAME_BYTES: usize = 255;
 /// The first cluster version with transactions and GC safe points. Older stores would mistake
 /// transactional records for raw data.
 pub const TRANSACTIONS_SINCE: u32 = 7;
-/// The first cluster version with the sizes of [`SizeLimits::PRESENT`]. Older stores reject reads
-/// of the longer keys, and cannot scan over the larger values.
+/// The first cluster version with the present sizes of keys and values.
 pub const LARGE_SINCE: u32 = 6;
 /// Maximum key size in bytes, the same as in `TiKV`.
 pub const MAX_KEY_BYTES: usize = 8 * 1024;
