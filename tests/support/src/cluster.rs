@@ -48,6 +48,13 @@ impl Cluster {
 
     /// Like [`Cluster::start`], but first lets `prepare` change each process, including its address.
     pub async fn start_with(shape: ClusterShape, prepare: impl FnMut(&mut TestProcess)) -> Cluster {
+        let mut cluster = Cluster::spawn(shape, prepare).await;
+        cluster.wait_healthy().await;
+        cluster
+    }
+
+    /// Like [`Cluster::start_with`], without waiting for the processes.
+    pub async fn spawn(shape: ClusterShape, prepare: impl FnMut(&mut TestProcess)) -> Cluster {
         let permit =
             tokio::task::spawn_blocking(ClusterPermit::take).await.expect("a cluster permit");
         let home = tempfile::Builder::new().prefix("quorate-").tempdir().expect("a temp directory");
@@ -56,7 +63,6 @@ impl Cluster {
         for node in cluster.placements.iter_mut().chain(&mut cluster.stores) {
             node.start();
         }
-        cluster.wait_healthy().await;
         cluster
     }
 
