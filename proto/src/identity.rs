@@ -1,5 +1,5 @@
 //! Names the process for which a call is meant, so that another process at its address rejects the
-//! call (`docs/design/routing.md#identity`). Older servers ignore this metadata.
+//! call (`docs/design/routing.md#identity`).
 
 use std::fmt;
 

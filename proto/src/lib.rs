@@ -33,7 +33,6 @@ pub mod phrase;
 pub mod quota;
 pub mod range_set;
 pub mod rate_limit;
-pub mod readiness;
 pub mod reason;
 mod recovery;
 pub mod region;

@@ -47,15 +47,9 @@ pub const KEPT_HISTORY_SINCE: u32 = 13;
 /// The first cluster version with access control roles, restore and unsafe recovery. Older stores
 /// would not check permissions, and older placement members would drop the role bindings.
 pub const ROLES_AND_RESTORE_SINCE: u32 = 9;
-/// The former name of [`ROLES_AND_RESTORE_SINCE`].
-#[deprecated(since = "0.1.1", note = "renamed to `ROLES_AND_RESTORE_SINCE`")]
-pub const OPERATIONS_SINCE: u32 = ROLES_AND_RESTORE_SINCE;
 /// The first cluster version with compare-and-swap, TTLs, operation ids and watches. Older stores
 /// would apply such commands as plain writes.
 pub const RAW_EXTENSIONS_SINCE: u32 = 8;
-/// The former name of [`RAW_EXTENSIONS_SINCE`].
-#[deprecated(since = "0.1.1", note = "renamed to `RAW_EXTENSIONS_SINCE`")]
-pub const WHOLE_RAW_SINCE: u32 = RAW_EXTENSIONS_SINCE;
 /// Maximum length of the name in an operation id (a write's idempotency key), in bytes.
 pub const MAX_OPERATION_NAME_BYTES: usize = 255;
 /// The first cluster version with transactions and GC safe points. Older stores would mistake
@@ -75,14 +69,13 @@ pub const MAX_BATCH_ITEMS: usize = 10_240;
 /// Stores accept larger limits.
 pub const MAX_SCAN_LIMIT: u32 = 10_240;
 /// The pseudo column family that makes a raw scan append each value's expiry: eight big-endian
-/// bytes of milliseconds by placement's clock, or all ones for no expiry. Older stores reject an
-/// unknown column family, whereas they would silently ignore a new field.
+/// bytes of milliseconds by placement's clock, or all ones for no expiry.
 pub const EXPIRY_CF: &str = "default+expiry";
 /// The tag in the upper 32 bits of `WatchRequest.limit_bytes` that asks for each change's time and
 /// expiry (a *timed watch*). It spells `TIME` in ASCII.
 pub const TIMED_WATCH_TAG: u64 = 0x5449_4d45 << 32;
 /// The gRPC metadata key that limits a `BatchCommands` stream to a percentage of a store's CPU
-/// while the store has other load. Older stores ignore it.
+/// while the store has other load.
 pub const BACKGROUND_PERCENT: &str = "quorate-background-percent";
 /// Maximum bytes of keys and values that one read returns, unless its response is streamed. `TiKV`
 /// has no such limit, and its clients have a configurable maximum response size.

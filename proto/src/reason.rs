@@ -1,9 +1,9 @@
 //! Writes and recognises the error reasons that travel only as text.
 //!
-//! TiKV's protocol and the SDK's released `Error` have no field for these causes, so a receiver
-//! must read the message. Other code neither writes nor searches for their words. Releases run
-//! together: [`classify`] must accept what older servers send, and the writers must keep the words
-//! that older clients search for. The tests pin both.
+//! TiKV's protocol and the SDK's `Error`, whose variants applications match, have no field for
+//! these causes, so a receiver must read the message. Other code neither writes nor searches for
+//! their words. [`classify`] must accept what servers of 0.1.8 send, and the writers must keep the
+//! words that its clients search for. The tests pin both.
 
 #[cfg(test)]
 #[path = "reason_tests.rs"]
@@ -13,7 +13,7 @@ use crate::access::AccessDenial;
 use crate::limits::KNOWN_VERSION;
 use crate::{RegionId, StoreId, Tso, key};
 
-use crate::version::Feature;
+use crate::version::{FLOOR_RELEASE, FLOOR_VERSION, Feature};
 use crate::wire::placement::Quota;
 use crate::{phrase, quota};
 
@@ -58,14 +58,11 @@ const QUOTA_EXCEEDED: &str = "quota exceeded: ";
 const NEWER_VERSION: &str = "a newer cluster version";
 const RAISE_VERSION: &str = "`quorate settings set cluster_version=";
 const NEEDS_VERSION: &str = "needs cluster_version ";
-/// Further wordings of a version that is too low, from releases up to 0.1.5.
-const OTHER_VERSION_MARKS: [&str; 2] = ["need cluster_version ", "require cluster_version "];
 
 /// Returns the cause that a reason reports, if it is one of [`Cause`].
 pub fn classify(reason: &str) -> Option<Cause> {
     let safe_point = || reason.split_once(TOO_OLD)?.1.split(' ').next()?.parse().ok().map(Tso);
-    let mut version_marks =
-        [NEWER_VERSION, RAISE_VERSION, NEEDS_VERSION].into_iter().chain(OTHER_VERSION_MARKS);
+    let mut version_marks = [NEWER_VERSION, RAISE_VERSION, NEEDS_VERSION].into_iter();
     // Prefixes come first, because the rest of those reasons may quote a key or a caller's name.
     if AccessDenial::is_denial_message(reason) {
         Some(Cause::PermissionDenied)
@@ -143,9 +140,10 @@ pub fn disk_full(region: RegionId, full: &[StoreId]) -> String {
 /// in `reported`; other servers may not.
 pub fn disk_full_with_advice(reported: &str) -> String {
     let advice = "free space or add a store";
-    match reported.starts_with(DISK_FULL) {
-        true => format!("{reported}; {advice}"),
-        false => format!("{DISK_FULL}: {reported}; {advice}"),
+    if reported.starts_with(DISK_FULL) {
+        format!("{reported}; {advice}")
+    } else {
+        format!("{DISK_FULL}: {reported}; {advice}")
     }
 }
 
@@ -163,6 +161,16 @@ pub fn quota_exceeded(exceeded: &Quota) -> String {
 /// verb, such as `transactions need`.
 pub fn version_too_low(what_needs: &str, feature: Feature) -> String {
     format!("{what_needs} {NEWER_VERSION}: upgrade all processes, then run {}", raise_to(feature))
+}
+
+/// Refuses the data requests of a client whose cluster serves below [`FLOOR_VERSION`]. `found`
+/// states the evidence.
+pub fn cluster_below_floor(found: &str) -> String {
+    format!(
+        "this client needs cluster version {FLOOR_VERSION}, but {found}: upgrade all servers to \
+         {FLOOR_RELEASE} and run {RAISE_VERSION}{FLOOR_VERSION}`, or stop all of them and start \
+         them on the client's release"
+    )
 }
 
 /// Refuses a command at the cluster version `current`. It advises the newest version, because the
@@ -183,12 +191,6 @@ pub fn raise_to(feature: Feature) -> String {
 /// Returns the short form of [`version_too_low`] that follows the name of a setting or scheduler.
 pub fn needs_version(feature: Feature) -> String {
     format!("{NEEDS_VERSION}{}", feature.since())
-}
-
-/// Removes the advice from a `no_quorum` reason of a store before 0.1.2. It recommends unsafe
-/// recovery, although the store may just be isolated.
-pub fn without_recovery_advice(reason: &str) -> &str {
-    reason.split_once(". If they are lost permanently").map_or(reason, |(before, _)| before)
 }
 
 /// Returns the event of a replica whose group has no majority. Unless placement has recorded that,

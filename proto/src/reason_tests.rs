@@ -51,33 +51,14 @@ fn written_reasons_keep_their_released_text_and_are_recognised() {
             Cause::DiskFull,
         ),
         (
-            version_too_low("aligned commits need", Feature::AlignedCommits),
-            "aligned commits need a newer cluster version: upgrade all processes, then run \
-             `quorate settings set cluster_version=15`",
+            version_too_low("checksums need", Feature::HashedChecksums),
+            "checksums need a newer cluster version: upgrade all processes, then run \
+             `quorate settings set cluster_version=20`",
             Cause::VersionTooLow,
         ),
-        (needs_version(Feature::LoadSplits), "needs cluster_version 11", Cause::VersionTooLow),
     ] {
         assert_eq!(written, released);
         assert_eq!(classify(&written), Some(cause), "{written}");
-    }
-}
-
-#[test]
-fn the_version_refusals_of_older_releases_are_recognised() {
-    for reason in [
-        "roles need cluster_version 9: finish the upgrade first",
-        "keyspaces need cluster_version 11: finish the upgrade first",
-        "replica changes require cluster_version 2: upgrade all members of placement, then set \
-         cluster_version to 2",
-        "this cluster version supports only the GC safe point; upgrade all processes, then run \
-         `quorate settings set cluster_version=7`",
-        "forwarding needs the whole cluster to run this version; upgrade all servers, then run \
-         `quorate settings set cluster_version=13`",
-        "a key of 5000 bytes is over the limit of 4096 at this cluster version: upgrade all \
-         processes, then run `quorate settings set cluster_version=6`",
-    ] {
-        assert_eq!(classify(reason), Some(Cause::VersionTooLow), "{reason}");
     }
 }
 
@@ -101,13 +82,6 @@ fn a_quoted_key_does_not_hide_the_cause() {
     assert_eq!(classify(&denial.to_string()), Some(Cause::PermissionDenied));
     let lost = pessimistic_lock_not_found(Tso(5), b"disk full");
     assert_eq!(classify(&lost), Some(Cause::PessimisticLockNotFound));
-}
-
-#[test]
-fn only_the_advice_to_recover_is_removed() {
-    let old = "no quorum. If they are lost permanently, see `quorate recover plan`";
-    assert_eq!(without_recovery_advice(old), "no quorum");
-    assert_eq!(without_recovery_advice("no quorum. Retry"), "no quorum. Retry");
 }
 
 #[test]

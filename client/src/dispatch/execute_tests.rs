@@ -161,12 +161,6 @@ fn an_isolated_store_is_left_although_placement_names_it() {
 }
 
 #[test]
-fn an_older_stores_advice_to_recover_is_dropped() {
-    let error = put(|_, _| no_quorum(Vec::new())).0.expect_err("no store has a quorum");
-    assert_eq!(error, Error::NoQuorum { operation: "put", reason: "no quorum".to_owned() });
-}
-
-#[test]
 fn a_refusal_after_a_lost_attempt_is_undetermined() {
     for reason in ["this write requires cluster_version 11", "shop lacks the role write"] {
         let refused =

@@ -26,12 +26,10 @@ impl PlacementClient {
     pub async fn readiness(&self, request: ReadinessRequest) -> Result<Option<String>> {
         let call = |channel| {
             let request = request.clone();
-            async move {
-                let response = ResilienceClient::new(channel).readiness(request).await;
-                quorate_proto::readiness::reason(response).map(tonic::Response::new)
-            }
+            async move { ResilienceClient::new(channel).readiness(request).await }
         };
-        self.core.call("readiness", self.deadline(), call).await
+        let reason = self.core.call("readiness", self.deadline(), call).await?.reason;
+        Ok((!reason.is_empty()).then_some(reason))
     }
 
     /// Like [`Self::resilience`], with all fields of the response. This is not a stable API.

@@ -97,7 +97,7 @@ impl From<errorpb::Error> for RegionError {
     fn from(wire: errorpb::Error) -> Self {
         // Check this first: another field is also set, for clients that do not know this one.
         if wire.no_quorum.is_some() {
-            return Self::NoQuorum(reason::without_recovery_advice(&wire.message).to_owned());
+            return Self::NoQuorum(wire.message);
         }
         if let Some(not_leader) = wire.not_leader {
             // Treat an unparsable peer as a missing hint.

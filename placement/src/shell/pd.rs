@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use futures::Stream;
 use quorate_proto::access::Requirement;
-use quorate_proto::metadata::KNOWN_MEMBERS;
+use quorate_proto::metadata::{CLUSTER_VERSION, KNOWN_MEMBERS};
 use quorate_proto::wire::pdpb::pd_server::Pd;
 use quorate_proto::wire::{metapb, pdpb};
 use quorate_server::inbound::RequestStream;
@@ -55,7 +55,10 @@ impl Pd for PdService {
         for url in all.flat_map(|it| it.client_urls.iter_mut().chain(&mut it.peer_urls)) {
             *url = url.replacen("http", scheme, 1);
         }
-        Ok(Response::new(members))
+        let version = self.0.state.read().cluster().map_or(0, |cluster| cluster.version);
+        let mut response = Response::new(members);
+        response.metadata_mut().insert(CLUSTER_VERSION, version.into());
+        Ok(response)
     }
 
     type TsoStream = Pin<Box<dyn Stream<Item = Result<pdpb::TsoResponse, Status>> + Send>>;

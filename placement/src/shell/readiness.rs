@@ -26,6 +26,6 @@ pub(super) async fn check(context: &ServiceContext, start: RaftStart) -> Result<
         let channel = channel.map_err(|error| format!("cannot reach {}: {error}", leader.name))?;
         ResilienceClient::new(channel).readiness(request).await
     };
-    let reason = quorate_proto::readiness::reason(response);
-    reason.map_err(|status| status.message().to_owned())?.map_or(Ok(()), Err)
+    let reason = response.map_err(|status| status.message().to_owned())?.into_inner().reason;
+    if reason.is_empty() { Ok(()) } else { Err(reason) }
 }

@@ -28,12 +28,6 @@ impl AccessDenial {
     pub fn is_denial_message(message: &str) -> bool {
         message.starts_with(FORBIDDEN)
     }
-
-    /// The former name of [`Self::is_denial_message`].
-    #[deprecated(since = "0.1.1", note = "renamed to `is_denial_message`")]
-    pub fn is_told_by(message: &str) -> bool {
-        Self::is_denial_message(message)
-    }
 }
 
 /// The permissions of one principal.

@@ -40,7 +40,7 @@ impl TypedKey {
 
     /// Reverses [`KeyKind::stored`] for a key that is routed in encoded form, such as the key of a
     /// lock.
-    pub fn from_stored(stored: &[u8]) -> Self {
+    fn from_stored(stored: &[u8]) -> Self {
         let kind = match keyspace::id_of(stored).filter(|id| *id <= keyspace::MAX_ID) {
             Some(id) if stored.starts_with(&keyspace::prefixes(id)[0]) => KeyKind::KeyspaceRaw(id),
             Some(id) => KeyKind::KeyspaceTransactional(id),
