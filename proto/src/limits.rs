@@ -71,9 +71,6 @@ pub const MAX_SCAN_LIMIT: u32 = 10_240;
 /// The pseudo column family that makes a raw scan append each value's expiry: eight big-endian
 /// bytes of milliseconds by placement's clock, or all ones for no expiry.
 pub const EXPIRY_CF: &str = "default+expiry";
-/// The tag in the upper 32 bits of `WatchRequest.limit_bytes` that asks for each change's time and
-/// expiry (a *timed watch*). It spells `TIME` in ASCII.
-pub const TIMED_WATCH_TAG: u64 = 0x5449_4d45 << 32;
 /// The gRPC metadata key that limits a `BatchCommands` stream to a percentage of a store's CPU
 /// while the store has other load.
 pub const BACKGROUND_PERCENT: &str = "quorate-background-percent";

@@ -85,24 +85,6 @@ pub fn classify(reason: &str) -> Option<Cause> {
     }
 }
 
-const NEWER_PROTOCOL: &str = " is newer than ours";
-
-/// Returns the reason for a handshake in a peer protocol that the receiver does not know.
-pub fn newer_protocol(offered: u32, known: u32) -> String {
-    format!("peer protocol {offered}{NEWER_PROTOCOL}, {known}; upgrade the receiver")
-}
-
-/// Rewords the reason for which a peer has refused a stream, for the sender's log. The peer calls
-/// itself "this process", which a reader of that log would take for the sender.
-pub fn of_refused_stream(reason: &str) -> String {
-    match reason.contains(NEWER_PROTOCOL) {
-        true => "the peer runs an older release; unless the link comes up within seconds, upgrade \
-                 the peer"
-            .to_owned(),
-        false => format!("the peer says: {reason}"),
-    }
-}
-
 /// Returns the reason for a pessimistic transaction that has lost its lock on `key`.
 pub fn pessimistic_lock_not_found(start_ts: Tso, key: &[u8]) -> String {
     let key = key::display(key);

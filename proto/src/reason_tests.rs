@@ -83,12 +83,3 @@ fn a_quoted_key_does_not_hide_the_cause() {
     let lost = pessimistic_lock_not_found(Tso(5), b"disk full");
     assert_eq!(classify(&lost), Some(Cause::PessimisticLockNotFound));
 }
-
-#[test]
-fn a_sender_does_not_repeat_advice_that_is_meant_for_an_older_peer() {
-    let released = "peer protocol 2 is newer than ours, 1; upgrade this process first";
-    for reason in [released, &newer_protocol(3, 2)] {
-        assert!(of_refused_stream(reason).ends_with("upgrade the peer"), "{reason}");
-    }
-    assert_eq!(of_refused_stream("this is n1"), "the peer says: this is n1");
-}

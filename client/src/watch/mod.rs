@@ -25,7 +25,7 @@ use quorate_proto::tikv_checksum::crc64;
 use quorate_proto::wire::raw::{Bookmark, Cursor, WatchRequest, WatchResponse};
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
-use quorate_proto::{KeyRange, Tso, legacy};
+use quorate_proto::{KeyRange, Tso};
 use tokio::task::JoinSet;
 
 pub use self::cursors::Cursors;
@@ -174,24 +174,19 @@ impl Client {
     ) -> Result<WatchResponse> {
         let mut attempt = self.inner.read_retry_state("watch", ReadOptions::default());
         let make = |context| {
-            let mut request = WatchRequest {
+            let request = WatchRequest {
                 context: Some(context),
                 cursor: Some(cursor.clone()),
                 limit_bytes,
                 is_timed,
             };
-            legacy::encode_watch_request(&mut request);
             RequestCmd::Watch(Box::new(request))
         };
         let response =
             self.inner.send_single_key(&mut attempt, cursor.feed_start.clone(), make).await?;
         match response.other() {
             Some(ResponseCmd::Watch(changes)) if !changes.next.is_empty() => {
-                let mut changes = WatchResponse::clone(changes);
-                if is_timed {
-                    legacy::decode_watch_response(&mut changes);
-                }
-                Ok(changes)
+                Ok(WatchResponse::clone(changes))
             }
             Some(_) | None => Err(unexpected_response(&attempt, &response)),
         }

@@ -83,18 +83,11 @@ impl LeaseTiming {
         self.vote_promise_ms.saturating_mul(2) >= self.lease_ms.saturating_mul(3)
     }
 
-    /// Checks that each node's lease is safe with the other node's vote promise. Two zeros in
-    /// `theirs` come from older versions and are taken to mean the defaults.
+    /// Checks that each node's lease is safe with the other node's vote promise.
     ///
     /// # Errors
     /// Fails if either lease is unsafe. The message names the settings to change.
     pub fn check_compatible(self, theirs: LeaseTiming) -> Result<(), String> {
-        let theirs = match theirs {
-            LeaseTiming { lease_ms: 0, vote_promise_ms: 0 } => {
-                RaftOptions::default().lease_timing()
-            }
-            reported => reported,
-        };
         let our_promise_their_lease = LeaseTiming { lease_ms: theirs.lease_ms, ..self };
         let their_promise_our_lease = LeaseTiming { lease_ms: self.lease_ms, ..theirs };
         if our_promise_their_lease.is_safe() && their_promise_our_lease.is_safe() {
@@ -112,7 +105,7 @@ impl LeaseTiming {
 impl RaftOptions {
     /// Returns the options that are compared when two nodes connect.
     pub fn lease_timing(&self) -> LeaseTiming {
-        // A promise of 0 would be taken for an older version. One of 1 ms permits no lease either.
+        // 0.1.8 takes two zeros for the defaults. A promise of 1 ms permits no lease either.
         LeaseTiming { lease_ms: self.lease_ms, vote_promise_ms: self.vote_promise_ms.max(1) }
     }
     pub(crate) fn lease(&self) -> Duration {
@@ -218,7 +211,6 @@ mod tests {
         let ours = RaftOptions::default().lease_timing();
         assert_eq!(ours.check_compatible(ours), Ok(()));
         assert_eq!(ours.check_compatible(lease_timing(200, 900)), Ok(()));
-        assert_eq!(ours.check_compatible(lease_timing(0, 0)), Ok(()), "an older version");
         let message = ours.check_compatible(lease_timing(100, 300)).unwrap_err();
         assert!(
             message.contains("vote_promise_ms") && message.contains("300"),

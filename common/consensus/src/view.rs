@@ -74,7 +74,7 @@ pub struct PeerProgress {
     /// The member's match index: the last entry known to be durable there.
     pub matched: LogIndex,
     /// The applied index that the member last reported. `None` if it has not reported since the
-    /// election or since the group woke up. Older versions never report it.
+    /// election or since the group woke up.
     pub applied: Option<LogIndex>,
     /// True while the member is being sent a snapshot, or needs one to replace damaged or lost
     /// data.

@@ -185,10 +185,6 @@ impl CheckHost for MemberCheckHost {
         self.context.local.me.id
     }
 
-    fn cluster_version(&self) -> u32 {
-        self.context.state.read().cluster().map_or(0, |cluster| cluster.version)
-    }
-
     fn peer(&self, group: RegionId) -> Option<PeerId> {
         (group == GROUP).then(|| self.context.local.view.peer())
     }

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
-use quorate_proto::legacy::load_split_keys;
+use quorate_proto::old_encodings::load_split_keys;
 use quorate_proto::wire::kvrpcpb::{RawGetRequest, RawPutRequest};
 use quorate_proto::wire::placement::order::Step;
 use quorate_proto::wire::placement::{Order, SplitStep, StoreOrders};

@@ -5,7 +5,7 @@ use quorate_client::idempotency::{self, WriteSession, named};
 use quorate_consensus::time::Instant;
 use quorate_engine::{Cf, Reader as _};
 use quorate_proto::checksum::Checksum;
-use quorate_proto::limits::{KNOWN_VERSION, TIMED_WATCH_SINCE, TIMED_WATCH_TAG};
+use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::tikv_checksum::crc64;
 use quorate_proto::wire::kvrpcpb::{
     Context, KeyRange, KvPair, RawBatchPutRequest, RawCasRequest, RawChecksumRequest,
@@ -274,27 +274,32 @@ fn key_expires_only_once_an_applied_command_has_reached_its_expiry_time() {
 }
 
 fn watch(cursor: &Cursor) -> impl Fn(Option<Context>) -> RequestCmd {
-    watch_with(cursor, 1)
+    watch_with(cursor, 1, false)
 }
 
-fn watch_with(cursor: &Cursor, limit_bytes: u64) -> impl Fn(Option<Context>) -> RequestCmd {
+fn watch_with(
+    cursor: &Cursor,
+    limit_bytes: u64,
+    is_timed: bool,
+) -> impl Fn(Option<Context>) -> RequestCmd {
     move |context| {
         RequestCmd::Watch(Box::new(WatchRequest {
             context,
             cursor: Some(cursor.clone()),
             limit_bytes,
-            is_timed: false,
+            is_timed,
         }))
     }
 }
 
 fn poll(world: &World, revision: u64) -> WatchResponse {
-    poll_with(world, revision, 1)
+    poll_with(world, revision, 1, false)
 }
 
-fn poll_with(world: &World, revision: u64, limit_bytes: u64) -> WatchResponse {
+fn poll_with(world: &World, revision: u64, limit_bytes: u64, is_timed: bool) -> WatchResponse {
     let cursor = Cursor { revision, ..Cursor::default() };
-    let ClientRequest::Watch(poll) = parse(world, 1, watch_with(&cursor, limit_bytes)) else {
+    let ClientRequest::Watch(poll) = parse(world, 1, watch_with(&cursor, limit_bytes, is_timed))
+    else {
         panic!("expected a watch")
     };
     let (mut polls, mut polled) = (WatchPolls::default(), None);
@@ -311,26 +316,18 @@ fn poll_with(world: &World, revision: u64, limit_bytes: u64) -> WatchResponse {
 #[test]
 fn a_timed_watch_has_times_and_is_current_only_under_the_lease() {
     let timed = |world: &World, limit_bytes: u64| {
-        let trailer = poll_with(world, 2, TIMED_WATCH_TAG | limit_bytes).changes.pop().unwrap();
-        let WatchTimes { times, is_current } = prost::Message::decode(trailer.value).unwrap();
+        let response = poll_with(world, 2, limit_bytes, true);
+        let WatchTimes { times, is_current } = response.times.unwrap();
         (Vec::from_iter(times.iter().map(|it| (it.time_ms, it.expires_ms))), is_current)
     };
     let (mut world, all) = (world(), Cursor::default());
-    let ClientRequest::Write(before_upgrade) = parse(&world, 1, watch_with(&all, TIMED_WATCH_TAG))
-    else {
-        panic!("expected a write")
-    };
-    world.directory().set_cluster_version(TIMED_WATCH_SINCE - 1);
-    let refused = before_upgrade.prepare(&world.directory(), NOW).unwrap_err();
-    assert!(matches!(refused, RequestFailure::Invalid(why) if why.contains("cluster_version=")));
-
     write(&mut world, 1, NOW, watch(&all));
     write(&mut world, 1, NOW, put("before the timed watch".into(), 5));
-    write(&mut world, 1, NOW, watch_with(&all, TIMED_WATCH_TAG));
+    write(&mut world, 1, NOW, watch_with(&all, 0, true));
     write(&mut world, 1, NOW + 1, put("expires".into(), 5));
     write(&mut world, 1, 0, put("by a leader without placement's time".into(), 0));
     write(&mut world, 1, NOW + 2, put("stays".into(), 0));
-    let untimed = poll_with(&world, 1, TIMED_WATCH_TAG | 0x400);
+    let untimed = poll_with(&world, 1, 0x400, true);
     assert_eq!(untimed.next, [Cursor::default()], "a change without times counts as missed");
     assert_eq!(poll(&world, 1).changes[0].revision, 1);
     let times = vec![(NOW + 1, NOW + 5_001), (0, 0), (NOW + 2, 0)];
@@ -338,7 +335,7 @@ fn a_timed_watch_has_times_and_is_current_only_under_the_lease() {
     world.local(1).view().grant(Instant(1), Instant(1));
     assert_eq!(timed(&world, 1_000), (times, true));
     assert_eq!(timed(&world, 1), (vec![(NOW + 1, NOW + 5_001)], false));
-    assert_eq!(poll_with(&world, 2, u64::MAX).changes.len(), 3, "other watches get no times");
+    assert_eq!(poll_with(&world, 2, u64::MAX, false).times, None, "other watches get no times");
 }
 
 #[test]

@@ -33,7 +33,7 @@ pub(super) struct Follower {
     /// The pledge that the member has made in this term and configuration.
     pub(super) pledge: Option<ReceivedPledge>,
     /// The applied index that the member last reported. `None` if it has not reported since the
-    /// group woke up, or runs an older version.
+    /// group woke up.
     pub(super) applied: Option<u64>,
     /// Set if the member lacked entries at the last tick, and its node was alive.
     pub(super) lag: Option<Lag>,

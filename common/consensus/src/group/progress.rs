@@ -231,8 +231,7 @@ impl<T> RaftGroup<T> {
     }
 
     /// Returns the number of committed entries that a member has not applied, by its last report.
-    /// Returns 0 without a report. Older versions never report, so only their replication lag
-    /// counts.
+    /// Returns 0 without a report.
     pub(super) fn unapplied(&self, peer: PeerId) -> u64 {
         let applied = self.follower(peer).and_then(|it| it.applied);
         applied.map_or(0, |applied| self.raw_node.raft.raft_log.committed.saturating_sub(applied))

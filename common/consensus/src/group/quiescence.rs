@@ -28,7 +28,7 @@ use crate::time::Instant;
 /// Ticks that a leader waits for its members' acknowledgements. It sends no heartbeats meanwhile.
 const ACK_TIMEOUT_TICKS: u32 = 3;
 /// The `index` of a request to a member that is left behind; `commit` then has the leader's last
-/// index. No log ends here, so releases before 0.1.6 ignore the request.
+/// index. No log ends here.
 const LEFT_BEHIND: u64 = u64::MAX;
 
 #[derive(Debug, PartialEq, Eq)]

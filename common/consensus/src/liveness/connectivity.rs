@@ -67,7 +67,7 @@ pub fn padding() -> Bytes {
 #[derive(Debug, Default, PartialEq)]
 pub struct Connectivity {
     own: LinkReport,
-    /// The reports that arrive over steady links. Older releases send none.
+    /// The reports that arrive over steady links.
     others: BTreeMap<NodeId, LinkReport>,
     /// The nodes whose disk is full, including this one.
     full: Vec<NodeId>,

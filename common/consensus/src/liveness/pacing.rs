@@ -3,7 +3,7 @@
 //!
 //! A pair *rests* while neither node needs the other: they share no awake group and serve no reads
 //! that depend on their heartbeats. It then sends one round of heartbeats in ten, and each node
-//! assumes that the other is alive. Both must agree, so a pair with an older release never rests.
+//! assumes that the other is alive. Both must agree to rest.
 //!
 //! Each node stays at the full rate with two *watchers*, its predecessor and successor on a ring of
 //! its neighbours. A node that misses a heartbeat raises an *alert*, which every node passes on at

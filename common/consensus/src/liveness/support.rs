@@ -16,8 +16,7 @@
 //!
 //! A follower *pledges* its vote for an epoch: it promises to elect no other leader while the epoch
 //! lasts, and its leader derives a lease from that (for the exceptions, see `group/support.rs` and
-//! `docs/design/reads.md#the-lease`). Older releases send no echo, so they neither give nor get
-//! support.
+//! `docs/design/reads.md#the-lease`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

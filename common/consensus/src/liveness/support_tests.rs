@@ -1,6 +1,6 @@
 //! Tests `StoreSupport`: a promise between two nodes, extended by heartbeats, that renews the
 //! leader leases of all their groups. An epoch is one unbroken period of support. Covers extension,
-//! withdrawal, restarts and older releases.
+//! withdrawal and restarts.
 
 use super::*;
 
@@ -76,14 +76,6 @@ fn a_restarted_leader_ignores_echoes_of_its_earlier_run() {
     restarted.record_send(1_000, at(9_000));
     restarted.on_heartbeat(FOLLOWER, &heartbeat(&follower, LEADER, 9_010), at(9_020));
     assert!(restarted.received(FOLLOWER, epoch).is_none());
-}
-
-#[test]
-fn an_older_release_gets_no_support() {
-    let follower = start(20);
-    let heartbeat = Beat { incarnation: 10, sequence: 1, ..Beat::default() };
-    follower.on_heartbeat(LEADER, &heartbeat, at(1_000));
-    assert!(follower.given(LEADER).is_none());
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use quorate_engine::{EngineError, Reader};
 use quorate_proto::tls::Dialer;
+use quorate_proto::version::FLOOR_VERSION;
 use quorate_proto::wire::peer::{Envelope, Whereabouts};
 use quorate_proto::{KeyRange, NodeId, RegionId};
 
@@ -77,9 +78,9 @@ pub trait AddressResolver: Send + Sync + 'static {
         false
     }
     /// Returns the cluster version that a process must support to read the local entries and
-    /// snapshots, or `None` if those state their version themselves.
-    fn cluster_version(&self) -> Option<u32> {
-        None
+    /// snapshots. The default suits data that states its own version.
+    fn cluster_version(&self) -> u32 {
+        FLOOR_VERSION
     }
     /// Durably raises [`Self::cluster_version`], so that no older release opens the data. Blocks.
     ///

@@ -125,7 +125,7 @@ pub(super) async fn send_heartbeats<T: 'static>(
             pressure.attach(&mut heartbeat);
             // Add the sequence number of our latest fsync, so that peers can detect if this node
             // later restarts from an older copy of its data directory.
-            heartbeat.sync_number = Some(witness.durable_sync_number());
+            heartbeat.sync_number = witness.durable_sync_number();
             links.send_heartbeat(node, heartbeat);
         }
         let connectivity = Arc::clone(&heartbeats.connectivity().lock());

@@ -14,20 +14,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
+use quorate_proto::NodeId;
 use quorate_proto::backoff::Backoff;
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::tls::{Dialer, endpoint};
 use quorate_proto::wire::peer::peer_client::PeerClient;
 use quorate_proto::wire::peer::{self, Beat, Frame, Hello};
-use quorate_proto::{NodeId, reason};
 use rustc_hash::FxBuildHasher;
 use tokio::runtime::Handle;
 use tokio_stream::StreamExt as _;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use super::compression::Compressor;
 use super::outbox::{Frames, MAX_ACCEPTED_FRAME_BYTES, Outbox};
-use super::versions::{Encoder, PROTOCOL, PeerVersions};
+use super::versions::{PROTOCOL, required_version};
 use super::witness::Witness;
 use super::{AddressResolver, NodeCounters};
 use crate::api::{OutgoingMessage, Plane};
@@ -61,14 +62,14 @@ pub(super) struct NodeIdentity {
 }
 
 impl NodeIdentity {
-    pub(super) fn hello(&self, to: NodeId, plane: Plane, encoder: &Encoder) -> Hello {
+    pub(super) fn hello(&self, to: NodeId, plane: Plane) -> Hello {
         let plane = match plane {
             Plane::Control => peer::Plane::Control,
             Plane::Data => peer::Plane::Data,
             Plane::Bulk => peer::Plane::Bulk,
         };
         Hello {
-            protocol: encoder.protocol(),
+            protocol: PROTOCOL,
             newest_protocol: PROTOCOL,
             cluster_id: self.cluster_id,
             from_node: self.node.0,
@@ -90,7 +91,6 @@ pub(super) struct Links {
     counters: Arc<NodeCounters>,
     witness: Arc<Witness>,
     outboxes: RwLock<HashMap<(NodeId, Plane), Arc<Outbox>, FxBuildHasher>>,
-    versions: Arc<PeerVersions>,
     on_unreachable: Arc<dyn Fn(NodeId) + Send + Sync>,
 }
 
@@ -101,7 +101,6 @@ impl Links {
         addresses: Arc<dyn AddressResolver>,
         counters: Arc<NodeCounters>,
         witness: Arc<Witness>,
-        versions: Arc<PeerVersions>,
         unreachable: Arc<dyn Fn(NodeId) + Send + Sync>,
     ) -> Self {
         let outboxes = RwLock::new(HashMap::default());
@@ -112,7 +111,6 @@ impl Links {
             counters,
             witness,
             outboxes,
-            versions,
             on_unreachable: unreachable,
         }
     }
@@ -131,7 +129,7 @@ impl Links {
                     (outbox.clone(), control.unwrap_or_else(|| outbox.clone())),
                     self.identity,
                     (to, plane),
-                    (self.addresses.clone(), self.versions.clone()),
+                    self.addresses.clone(),
                     self.counters.clone(),
                     self.witness.clone(),
                     self.on_unreachable.clone(),
@@ -227,7 +225,7 @@ async fn run_link(
     (outbox, control): (Arc<Outbox>, Arc<Outbox>),
     identity: NodeIdentity,
     (to, plane): (NodeId, Plane),
-    (addresses, versions): (Arc<dyn AddressResolver>, Arc<PeerVersions>),
+    addresses: Arc<dyn AddressResolver>,
     counters: Arc<NodeCounters>,
     witness: Arc<Witness>,
     unreachable: Arc<dyn Fn(NodeId) + Send + Sync>,
@@ -242,7 +240,6 @@ async fn run_link(
     loop {
         let attempted_at = tokio::time::Instant::now();
         let keepalive = (!outbox.is_unpinged()).then_some(keepalive);
-        let mut is_checked = false;
         let error = match addresses.address(to) {
             None => "the node's address is not known yet".to_owned(),
             Some(address) => match connect(&addresses.dialer(), &address, keepalive).await {
@@ -250,10 +247,8 @@ async fn run_link(
                 Ok(channel) => {
                     outbox.set_link_up(true);
                     let since = tokio::time::Instant::now();
-                    let mut encoder = versions.encoder(to, plane);
-                    is_checked = encoder.is_checked();
                     let first = Frame {
-                        hello: Some(identity.hello(to, plane, &encoder)),
+                        hello: Some(identity.hello(to, plane)),
                         at: addresses.own_address(),
                         // A link that loses large packets must not seem to work after a reconnect.
                         padding: padding(),
@@ -265,7 +260,14 @@ async fn run_link(
                         first: Some(first),
                         counters: counters.clone(),
                     };
-                    let frames = frames.map_while(move |frame| encoder.frame(frame));
+                    let cluster = Arc::clone(&addresses);
+                    let mut compressor = Compressor::new(Arc::clone(&counters));
+                    // The version is read after a frame has left the outbox, so it covers the
+                    // frame's entries.
+                    let frames = frames.map(move |frame| {
+                        let required_version = required_version(cluster.as_ref(), plane);
+                        compressor.frame(Frame { required_version, ..frame })
+                    });
                     let mut client = PeerClient::new(channel)
                         .max_encoding_message_size(MAX_ACCEPTED_FRAME_BYTES);
                     let ended = tokio::select! {
@@ -290,7 +292,7 @@ async fn run_link(
                             witness.stop_if_rejected(to, &status).await;
                             match status.code() {
                                 tonic::Code::FailedPrecondition => {
-                                    reason::of_refused_stream(status.message())
+                                    format!("the peer says: {}", status.message())
                                 }
                                 _ => status.message().to_owned(),
                             }
@@ -299,10 +301,6 @@ async fn run_link(
                 }
             },
         };
-        // An older release rejects a checked stream, and the next one needs its announcement.
-        if !is_checked {
-            versions.forget(to);
-        }
         let dropped = outbox.set_link_up(false);
         counters.messages_dropped.add(dropped as u64);
         unreachable(to);

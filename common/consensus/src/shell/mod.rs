@@ -180,7 +180,7 @@ impl<T: Send + 'static> Node<T> {
             mailboxes: self.mailboxes.clone(),
             receiver: self.snapshot_receiver.clone(),
             heartbeats: self.heartbeats.clone(),
-            versions: self.snapshot_sender.versions.clone(),
+            versions: versions::VersionCheck::new(self.snapshot_sender.addresses.clone()),
             witness: self.witness.clone(),
         };
         PeerServer::new(service).max_decoding_message_size(outbox::MAX_ACCEPTED_FRAME_BYTES)

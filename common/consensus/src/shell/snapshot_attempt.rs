@@ -11,9 +11,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use super::clock;
+use super::compression::Compressor;
 use super::links::{KEEPALIVE, connect};
 use super::snapshot_sender::SnapshotSender;
-use super::versions::Encoder;
+use super::versions::required_version;
 use crate::api::{Plane, SnapshotRequest};
 use crate::snapshot::{DeliveryOutcome, OutgoingSnapshot, SendTicket};
 
@@ -44,12 +45,8 @@ pub(super) async fn run(
     let Ok(mut snapshot) = size_task.await else {
         return (None, DeliveryOutcome::Interrupted("cannot start a reader thread".to_owned()));
     };
-    let mut encoder = sender.versions.encoder(request.node, Plane::Bulk);
-    let Some(required_version) = encoder.required_version() else {
-        let reason = "the receiver's release is too old for the cluster version".to_owned();
-        return (Some(snapshot), DeliveryOutcome::Refused(reason));
-    };
-    let hello = sender.identity.hello(request.node, Plane::Bulk, &encoder);
+    let required_version = required_version(sender.addresses.as_ref(), Plane::Bulk);
+    let hello = sender.identity.hello(request.node, Plane::Bulk);
     let header = SnapshotHeader { required_version, ..snapshot.header(Some(hello)) };
     let (chunks, mut responses) = match open(sender, request, header).await {
         Ok(call) => call,
@@ -72,9 +69,10 @@ pub(super) async fn run(
     let total = snapshot.total_bytes;
     sender.record_progress(ticket, (sent, total));
     let sender = Arc::clone(sender);
+    let mut compressor = Compressor::new(Arc::clone(&sender.counters));
     let reader_task = background::spawn("snapshot-send", move || {
         let read = snapshot.read(from, CHUNK_BYTES, &mut |chunk, sent| {
-            send(&sender, &mut encoder, chunk, &chunks) && {
+            send(&sender, &mut compressor, chunk, &chunks) && {
                 sender.record_progress(ticket, (sent, total));
                 true
             }
@@ -136,7 +134,7 @@ fn outcome_of(response: Result<Option<SnapshotAnswer>, Status>) -> DeliveryOutco
 /// The limit also protects the disks, so it counts the bytes before compression.
 fn send(
     sender: &SnapshotSender,
-    encoder: &mut Encoder,
+    compressor: &mut Compressor,
     chunk: SnapshotChunk,
     chunks: &mpsc::Sender<SnapshotChunk>,
 ) -> bool {
@@ -145,7 +143,7 @@ fn send(
     if !wait.is_zero() {
         std::thread::sleep(wait);
     }
-    if chunks.blocking_send(encoder.chunk(chunk)).is_err() {
+    if chunks.blocking_send(compressor.chunk(chunk)).is_err() {
         return false;
     }
     sender.counters.snapshot_chunks_sent.add(1);

@@ -14,7 +14,6 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
 use super::links::NodeIdentity;
-use super::versions::PeerVersions;
 use super::{AddressResolver, NodeCounters, clock, snapshot_attempt};
 use crate::api::{LeaderChange, SnapshotRequest};
 use crate::snapshot::{
@@ -39,7 +38,6 @@ pub(super) trait SenderHost: Send + Sync + 'static {
 pub(super) struct SnapshotSender {
     pub(super) identity: NodeIdentity,
     pub(super) addresses: Arc<dyn AddressResolver>,
-    pub(super) versions: Arc<PeerVersions>,
     pub(super) counters: Arc<NodeCounters>,
     pub(super) engine: Arc<dyn Engine>,
     pub(super) limiter: Mutex<ByteLimiter>,
@@ -67,7 +65,7 @@ impl SnapshotSender {
         options: &SnapshotOptions,
         identity: NodeIdentity,
         runtime: Handle,
-        (addresses, versions): (Arc<dyn AddressResolver>, Arc<PeerVersions>),
+        addresses: Arc<dyn AddressResolver>,
         counters: Arc<NodeCounters>,
         engine: Arc<dyn Engine>,
         host: Arc<dyn SenderHost>,
@@ -76,7 +74,6 @@ impl SnapshotSender {
         let sender = Arc::new(Self {
             identity,
             addresses,
-            versions,
             counters,
             engine,
             limiter: Mutex::new(ByteLimiter::new(options.send_mib_per_sec << 20)),

@@ -13,7 +13,6 @@ use super::links::{Links, NodeIdentity};
 use super::mailbox::{self, Mailbox, Mailboxes};
 use super::snapshot_receiver::{self, LocalData, SnapshotReceiver};
 use super::snapshot_sender::SnapshotSender;
-use super::versions::PeerVersions;
 use super::worker::{self, RunningWorker, Slot, WorkerContext, WorkerStatus};
 use super::{
     AddressResolver, Monitor, Node, NodeCounters, NodeOptions, RaftCallbacks, Witness, clock,
@@ -119,7 +118,6 @@ impl<T: Send + 'static> Node<T> {
                 mailboxes.try_notify(group, RaftEvent::LogDamaged { group });
             }
         }));
-        let versions = Arc::new(PeerVersions::new(addresses.clone(), counters.clone()));
         let link_mailboxes = mailboxes.clone();
         let links = Arc::new(Links::new(
             identity,
@@ -127,14 +125,13 @@ impl<T: Send + 'static> Node<T> {
             addresses.clone(),
             counters.clone(),
             witness.clone(),
-            versions.clone(),
             Arc::new(move |node| link_mailboxes.report_unreachable(node)),
         ));
         let sender = SnapshotSender::new(
             &options.snapshots,
             identity,
             runtime.clone(),
-            (addresses, versions),
+            addresses,
             counters.clone(),
             engine.clone(),
             mailboxes.clone(),

@@ -1,120 +1,85 @@
-//! Ensures that a peer gets only what it understands (`docs/design/routing.md#cluster-versions`).
+//! Keeps releases that are too old out of Raft (`docs/design/routing.md#cluster-versions`).
 //!
-//! The cluster version does not prove that: a store that has not recorded a raised version can
-//! restart on an older release. So every stream that carries entries or a snapshot has its own
-//! [`Assurance`] about its receiver, and a message is encoded only when such a stream takes it.
-//! In the other direction, a process accepts nothing from a peer that is too old, so the votes and
+//! The cluster version alone does not do that: a process that has not recorded a raised version can
+//! restart on an older release. So every stream states the version that it requires, which is at
+//! least [`FLOOR_VERSION`], and its receiver ends it unless it supports that. In the other
+//! direction, a process accepts nothing from a peer that is too old, so the votes and
 //! acknowledgements of that peer do not count.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use parking_lot::RwLock;
+use parking_lot::Mutex;
+use quorate_proto::NodeId;
 use quorate_proto::limits::KNOWN_VERSION;
-use quorate_proto::version::{Feature, allows};
-use quorate_proto::wire::peer::{Frame, Hello, SnapshotChunk};
-use quorate_proto::{NodeId, legacy};
-use rustc_hash::FxBuildHasher;
+use quorate_proto::version::{FLOOR_RELEASE, FLOOR_VERSION};
+use quorate_server::build_info;
 use tonic::Status;
 
-use super::compression::Compressor;
-use super::{AddressResolver, NodeCounters};
+use super::{AddressResolver, clock};
 use crate::api::Plane;
+use crate::time::Instant;
 
-/// The version of the peer protocol that every release accepts.
-const PLAIN_PROTOCOL: u32 = 1;
-/// The newest version of the peer protocol. Its receivers check `required_version`.
+/// The version of the peer protocol. Releases that do not check `required_version` reject it.
+///
+/// Receivers also accept protocol 1, which 0.1.8 uses for control streams and within placement.
 pub(super) const PROTOCOL: u32 = 2;
+/// The time between two warnings about one refused peer, which retries several times a second.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What a process has said about its release in a handshake.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Release {
-    /// The newest cluster version that it supports.
-    known_version: u32,
-    accepts_protocol: bool,
+/// The process at the other end of an incoming stream.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sender {
+    pub(super) node: NodeId,
+    /// The newest cluster version that its release supports, or 0 if it reports none.
+    pub(super) known_version: u32,
 }
 
-impl Release {
-    pub(super) fn of(hello: &Hello) -> Self {
-        // Earlier releases report no version, so they get the newest one that they may support.
-        let known_version = hello.known_version.max(Feature::NamedFields.since() - 1);
-        Self { known_version, accepts_protocol: hello.newest_protocol >= PROTOCOL }
-    }
-}
-
-/// The reason why the receiver of a stream understands its messages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Assurance {
-    /// The messages do not depend on the cluster version, or state it themselves.
-    NotNeeded,
-    /// The receiver ends the stream unless it supports the cluster version. A release that would
-    /// not check this rejects the handshake.
-    Checked,
-    /// The receiver checks nothing, but has announced this `known_version` since its link last
-    /// failed. That may be outdated, so nothing is compressed.
-    Announced(u32),
-}
-
-/// The releases of the other processes.
-pub(super) struct PeerVersions {
+/// Checks the senders of incoming streams.
+pub(super) struct VersionCheck {
     cluster: Arc<dyn AddressResolver>,
-    counters: Arc<NodeCounters>,
-    releases: RwLock<HashMap<NodeId, Release, FxBuildHasher>>,
+    /// When each recently refused peer was logged.
+    warned_at: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
-impl PeerVersions {
-    pub(super) fn new(cluster: Arc<dyn AddressResolver>, counters: Arc<NodeCounters>) -> Self {
-        Self { cluster, counters, releases: RwLock::default() }
+impl VersionCheck {
+    pub(super) fn new(cluster: Arc<dyn AddressResolver>) -> Self {
+        Self { cluster, warned_at: Mutex::default() }
     }
 
-    /// Records that a process of this release is running as `node`.
-    pub(super) fn observe(&self, node: NodeId, release: Release) {
-        if self.release(node) != Some(release) {
-            self.releases.write().insert(node, release);
-        }
-    }
-
-    fn release(&self, node: NodeId) -> Option<Release> {
-        self.releases.read().get(&node).copied()
-    }
-
-    /// Forgets the release of a node that may have restarted. Its next heartbeat restores it.
-    pub(super) fn forget(&self, node: NodeId) {
-        self.releases.write().remove(&node);
-    }
-
-    /// Returns the encoder for a new stream.
-    pub(super) fn encoder(self: &Arc<Self>, to: NodeId, plane: Plane) -> Encoder {
-        let version = self.cluster.cluster_version().filter(|_| plane != Plane::Control);
-        let assurance = match (version, self.release(to)) {
-            (None, _) => Assurance::NotNeeded,
-            (Some(version), Some(Release { known_version, accepts_protocol: false }))
-                if known_version >= version =>
-            {
-                Assurance::Announced(known_version)
-            }
-            (Some(_), _) => Assurance::Checked,
+    /// Checks that a sender's release supports the floor and the cluster version.
+    pub(super) fn check_sender(&self, sender: Sender) -> Result<(), Status> {
+        let Sender { node, known_version } = sender;
+        let version = self.cluster.cluster_version();
+        let fault = if known_version < FLOOR_VERSION {
+            format!("older than {FLOOR_RELEASE}, and cannot work with its upgraded peers")
+        } else if known_version < version {
+            format!("too old for cluster version {version}")
+        } else {
+            return Ok(());
         };
-        let compressor = Compressor::new(Arc::clone(&self.counters));
-        Encoder { versions: Arc::clone(self), to, assurance, version: 0, compressor }
+        let reason =
+            format!("the release of {node} is {fault}; install {} on it", build_info::VERSION);
+        // The operator who has just upgraded this process reads this log, not the peer's.
+        if self.is_warning_due(node, clock::now()) {
+            let address = self.cluster.address(node);
+            tracing::warn!(%node, address, %reason, "refused a peer");
+        }
+        Err(Status::failed_precondition(reason))
     }
 
-    /// Checks that a sender's release supports the cluster version, and that this one supports the
-    /// version which the sender requires. Records that version before anything of it is stored.
-    pub(super) async fn admit(&self, sender: Release, required: u32) -> Result<(), Status> {
+    /// Checks a sender, and that this release supports the version which the sender requires.
+    /// Records that version before anything of it is stored.
+    pub(super) async fn admit(&self, sender: Sender, required: u32) -> Result<(), Status> {
         if required > KNOWN_VERSION {
             return Err(Status::failed_precondition(format!(
                 "the cluster has version {required}, and this process supports only \
                  {KNOWN_VERSION}; upgrade it"
             )));
         }
-        let Some(version) = self.cluster.cluster_version() else { return Ok(()) };
-        if sender.known_version < version {
-            return Err(Status::failed_precondition(format!(
-                "the caller's release is too old for cluster version {version}; upgrade it"
-            )));
-        }
-        if required <= version {
+        self.check_sender(sender)?;
+        if required <= self.cluster.cluster_version() {
             return Ok(());
         }
         let cluster = Arc::clone(&self.cluster);
@@ -123,62 +88,24 @@ impl PeerVersions {
             Err(error) => Err(Status::unavailable(error.to_string())),
         }
     }
+
+    fn is_warning_due(&self, node: NodeId, now: Instant) -> bool {
+        let mut warned_at = self.warned_at.lock();
+        warned_at.retain(|_, at| now.since(*at) < WARNING_INTERVAL);
+        let is_due = !warned_at.contains_key(&node);
+        if is_due {
+            warned_at.insert(node, now);
+        }
+        is_due
+    }
 }
 
-/// Encodes the messages of one stream for its receiver.
-pub(super) struct Encoder {
-    versions: Arc<PeerVersions>,
-    to: NodeId,
-    assurance: Assurance,
-    /// The cluster version that the receiver was told to check.
-    version: u32,
-    compressor: Compressor,
-}
-
-impl Encoder {
-    /// Returns the protocol version for the stream's handshake.
-    pub(super) fn protocol(&self) -> u32 {
-        if self.is_checked() { PROTOCOL } else { PLAIN_PROTOCOL }
-    }
-
-    /// Returns true if the stream does not rely on what its receiver has announced.
-    pub(super) fn is_checked(&self) -> bool {
-        self.assurance == Assurance::Checked
-    }
-
-    /// Returns the `required_version` for all that exists by now, which is 0 if the receiver need
-    /// not be told. Returns `None` if the receiver is too old for it.
-    pub(super) fn required_version(&mut self) -> Option<u32> {
-        let version = || self.versions.cluster.cluster_version().unwrap_or(0);
-        match self.assurance {
-            Assurance::NotNeeded => Some(0),
-            Assurance::Announced(known_version) => (known_version >= version()).then_some(0),
-            Assurance::Checked => {
-                let version = version();
-                let is_new = std::mem::replace(&mut self.version, version) != version;
-                Some(if is_new { version } else { 0 })
-            }
-        }
-    }
-
-    /// Encodes a frame. Returns `None` if the stream must end without it.
-    pub(super) fn frame(&mut self, mut frame: Frame) -> Option<Frame> {
-        frame.required_version = self.required_version()?;
-        let release = self.versions.release(self.to);
-        if release.is_none_or(|it| !allows(it.known_version, Feature::NamedFields)) {
-            frame.envelopes.iter_mut().for_each(legacy::encode_envelope);
-            frame.beat.iter_mut().for_each(legacy::encode_beat);
-        }
-        Some(if self.may_compress() { self.compressor.frame(frame) } else { frame })
-    }
-
-    /// Encodes a chunk of a snapshot whose header had [`Self::required_version`].
-    pub(super) fn chunk(&mut self, chunk: SnapshotChunk) -> SnapshotChunk {
-        if self.may_compress() { self.compressor.chunk(chunk) } else { chunk }
-    }
-
-    fn may_compress(&self) -> bool {
-        allows(self.version, Feature::Compression)
+/// Returns the cluster version that a receiver must support for every message that exists by now.
+pub(super) fn required_version(cluster: &dyn AddressResolver, plane: Plane) -> u32 {
+    match plane {
+        // These messages carry no data, and must not wait until the receiver has recorded a raise.
+        Plane::Control => FLOOR_VERSION,
+        Plane::Data | Plane::Bulk => cluster.cluster_version().max(FLOOR_VERSION),
     }
 }
 

@@ -1,14 +1,12 @@
-//! What a stream carries for each release of its receiver, and which senders are refused.
+//! Which version a stream requires, and which senders are refused.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use quorate_engine::EngineError;
-use quorate_proto::wire::peer::{Entry, Envelope};
 
 use super::*;
 
 const PEER: NodeId = NodeId(2);
-const COMPRESSION: u32 = Feature::Compression.since();
 
 struct Cluster(AtomicU32);
 
@@ -16,8 +14,8 @@ impl AddressResolver for Cluster {
     fn address(&self, _: NodeId) -> Option<String> {
         None
     }
-    fn cluster_version(&self) -> Option<u32> {
-        Some(self.0.load(Ordering::Relaxed))
+    fn cluster_version(&self) -> u32 {
+        self.0.load(Ordering::Relaxed)
     }
     fn require_version(&self, version: u32) -> Result<(), EngineError> {
         self.0.store(version, Ordering::Relaxed);
@@ -25,88 +23,53 @@ impl AddressResolver for Cluster {
     }
 }
 
-fn at(version: u32) -> Arc<PeerVersions> {
-    Arc::new(PeerVersions::new(Arc::new(Cluster(version.into())), Arc::default()))
+fn at(version: u32) -> VersionCheck {
+    VersionCheck::new(Arc::new(Cluster(version.into())))
 }
 
-/// Returns a release that accepts only the plain protocol.
-fn older(known_version: u32) -> Release {
-    Release::of(&Hello { known_version, ..Hello::default() })
-}
-
-fn append() -> Frame {
-    let entries = vec![Entry { data: vec![7; 8_192].into(), ..Entry::default() }];
-    Frame { envelopes: vec![Envelope { entries, ..Envelope::default() }], ..Frame::default() }
-}
-
-fn chunk() -> SnapshotChunk {
-    SnapshotChunk { data: vec![7; 8_192].into(), ..SnapshotChunk::default() }
+fn knowing(known_version: u32) -> Sender {
+    Sender { node: PEER, known_version }
 }
 
 #[test]
-fn only_a_stream_that_older_releases_reject_is_compressed() {
-    let current = Release { known_version: KNOWN_VERSION, accepts_protocol: true };
-    for (announced, is_plain) in [
-        (None, false),
-        (Some(current), false),
-        (Some(older(COMPRESSION - 1)), false),
-        (Some(older(COMPRESSION)), true),
-    ] {
-        let versions = at(COMPRESSION);
-        announced.into_iter().for_each(|release| versions.observe(PEER, release));
-        let mut encoder = versions.encoder(PEER, Plane::Data);
-        assert_eq!(encoder.protocol() == PLAIN_PROTOCOL, is_plain, "{announced:?}");
-        assert_eq!(encoder.frame(append()) == Some(append()), is_plain, "{announced:?}");
-        assert_eq!(encoder.chunk(chunk()) == chunk(), is_plain, "{announced:?}");
+fn every_stream_requires_the_floor_and_data_requires_the_cluster_version() {
+    let required = |version: u32| {
+        let cluster = Cluster(version.into());
+        [Plane::Control, Plane::Data, Plane::Bulk].map(|plane| required_version(&cluster, plane))
+    };
+    assert_eq!(required(0), [FLOOR_VERSION; 3]);
+    assert_eq!(required(KNOWN_VERSION), [FLOOR_VERSION, KNOWN_VERSION, KNOWN_VERSION]);
+}
+
+#[test]
+fn a_sender_below_the_floor_is_refused_at_any_cluster_version() {
+    for version in [0, 9, FLOOR_VERSION] {
+        at(version).check_sender(knowing(FLOOR_VERSION)).unwrap();
+        for known_version in [0, FLOOR_VERSION - 1] {
+            let refusal = at(version).check_sender(knowing(known_version)).unwrap_err();
+            assert!(refusal.message().starts_with("the release of n2 is older than"), "{refusal}");
+            assert!(refusal.message().contains(&format!("install {}", build_info::VERSION)));
+        }
     }
 }
 
 #[test]
-fn an_announcement_does_not_outlast_a_failed_link() {
-    let versions = at(COMPRESSION);
-    versions.observe(PEER, older(COMPRESSION));
-    versions.forget(PEER);
-    assert_eq!(versions.encoder(PEER, Plane::Bulk).protocol(), PROTOCOL);
-    assert_eq!(versions.encoder(PEER, Plane::Control).protocol(), PLAIN_PROTOCOL);
-}
-
-#[test]
-fn an_open_stream_announces_a_raised_version_or_ends() {
-    let versions = at(COMPRESSION - 1);
-    let mut checked = versions.encoder(PEER, Plane::Data);
-    versions.observe(PEER, older(COMPRESSION - 1));
-    let mut announced = versions.encoder(PEER, Plane::Data);
-    let mut send = || {
-        let frame = checked.frame(append()).unwrap();
-        let is_compressed = !frame.compressed_data.is_empty();
-        (frame.required_version, is_compressed, announced.frame(append()).is_some())
-    };
-    assert_eq!([send(), send()], [(COMPRESSION - 1, false, true), (0, false, true)]);
-    versions.cluster.require_version(COMPRESSION).unwrap();
-    assert_eq!([send(), send()], [(COMPRESSION, true, false), (0, true, false)]);
-}
-
-#[test]
-fn legacy_encodings_follow_the_release_at_the_time_of_sending() {
-    let versions = at(0);
-    versions.observe(PEER, older(COMPRESSION));
-    let mut encoder = versions.encoder(PEER, Plane::Control);
-    let envelopes = vec![Envelope { support_epoch: 7, ..Envelope::default() }];
-    let queued = Frame { envelopes, ..Frame::default() };
-    assert_eq!(encoder.frame(queued.clone()).as_ref(), Some(&queued));
-    versions.observe(PEER, older(0));
-    assert_eq!(encoder.frame(queued).unwrap().envelopes[0].merged_into, 7);
+fn each_refused_peer_is_logged_once_a_minute() {
+    let check = at(FLOOR_VERSION);
+    let attempts = [(2, 0), (2, 200), (3, 200), (2, 59_999), (2, 60_000), (3, 60_000)];
+    let is_due = |(node, ms)| check.is_warning_due(NodeId(node), Instant::from_millis(ms));
+    assert_eq!(attempts.map(is_due), [true, false, true, false, true, false]);
 }
 
 #[tokio::test]
 async fn a_receiver_records_a_required_version_and_then_refuses_older_senders() {
-    let versions = at(COMPRESSION - 1);
-    versions.admit(older(COMPRESSION - 1), 0).await.unwrap();
-    let refusal = versions.admit(older(KNOWN_VERSION + 1), KNOWN_VERSION + 1).await.unwrap_err();
+    let check = at(FLOOR_VERSION);
+    check.admit(knowing(FLOOR_VERSION), 0).await.unwrap();
+    let refusal = check.admit(knowing(KNOWN_VERSION + 1), KNOWN_VERSION + 1).await.unwrap_err();
     assert!(refusal.message().contains("this process supports only"), "{refusal}");
-    assert_eq!(versions.cluster.cluster_version(), Some(COMPRESSION - 1));
+    assert_eq!(check.cluster.cluster_version(), FLOOR_VERSION);
 
-    versions.admit(older(COMPRESSION), COMPRESSION).await.unwrap();
-    let refusal = versions.admit(older(COMPRESSION - 1), 0).await.unwrap_err();
-    assert!(refusal.message().contains("too old"), "{refusal}");
+    check.admit(knowing(KNOWN_VERSION), KNOWN_VERSION).await.unwrap();
+    let refusal = check.admit(knowing(FLOOR_VERSION), 0).await.unwrap_err();
+    assert!(refusal.message().contains("too old for cluster version"), "{refusal}");
 }

@@ -187,15 +187,11 @@ impl Witness {
         self.engine.upgrade().map_or(0, |engine| engine.sync_numbers().durable)
     }
 
-    /// Checks a peer's history and returns its current run. Older releases send none.
-    pub(super) fn admit(
-        &self,
-        from: NodeId,
-        metadata: &MetadataMap,
-    ) -> Result<Option<RunPoint>, Status> {
-        let Some(history) = metadata.get_bin(HISTORY_METADATA_KEY) else { return Ok(None) };
+    /// Checks a peer's history and returns its current run.
+    pub(super) fn admit(&self, from: NodeId, metadata: &MetadataMap) -> Result<RunPoint, Status> {
+        let history = metadata.get_bin(HISTORY_METADATA_KEY).ok_or_else(invalid_history)?;
         let history = history.to_bytes().map_err(|_| invalid_history())?;
-        Ok(check(&self.peers.lock(), from, &history)?.current())
+        check(&self.peers.lock(), from, &history)?.current().ok_or_else(invalid_history)
     }
 
     /// Records that a peer has reached a sync number in `run`, its current run as returned by

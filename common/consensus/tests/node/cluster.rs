@@ -16,7 +16,6 @@ use quorate_consensus::shell::{AddressResolver, MAILBOX_BYTES, Node, NodeOptions
 use quorate_consensus::snapshot::SnapshotOptions;
 use quorate_consensus::view::GroupView;
 use quorate_engine::{Engine, MemoryEngine, RocksEngine, RocksOptions};
-use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::peer::Whereabouts;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
 use quorate_server::listen::grpc_server;
@@ -28,7 +27,8 @@ use tokio::sync::oneshot;
 use tonic::transport::server::TcpIncoming;
 
 use crate::machine::{
-    NumbersMachine, Response, TestCallbacks, Token, applied, change_members, checksum, count,
+    NumbersMachine, Padding, Response, TestCallbacks, Token, applied, change_members, checksum,
+    count,
 };
 
 pub(crate) const CLUSTER: u64 = 7;
@@ -42,16 +42,13 @@ pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) 
     }
 }
 
-/// The addresses of the nodes, and whether they compress their messages.
+/// The addresses of the nodes.
 #[derive(Default)]
-struct AddressBook(Mutex<HashMap<NodeId, String>>, Mutex<bool>);
+struct AddressBook(Mutex<HashMap<NodeId, String>>);
 
 impl AddressResolver for AddressBook {
     fn address(&self, node: NodeId) -> Option<String> {
         self.0.lock().get(&node).cloned()
-    }
-    fn cluster_version(&self) -> Option<u32> {
-        self.1.lock().then_some(KNOWN_VERSION)
     }
     fn learn_address(&self, node: NodeId, at: Whereabouts) {
         self.0.lock().insert(node, at.address);
@@ -78,7 +75,7 @@ pub(crate) struct Setup {
     pub(crate) raft: RaftOptions,
     pub(crate) snapshots: SnapshotOptions,
     /// Extra bytes stored with the number that each test command writes.
-    pub(crate) padding: usize,
+    pub(crate) padding: Padding,
     /// Number of voters beyond the first three nodes.
     pub(crate) extra_voters: u64,
 }
@@ -130,10 +127,6 @@ impl Cluster {
             cluster.start_node(node).await;
         }
         cluster
-    }
-
-    pub(crate) fn allow_compression(&self) {
-        *self.address_book.1.lock() = true;
     }
 
     pub(crate) async fn start_node(&mut self, node: u64) {

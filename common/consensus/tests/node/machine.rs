@@ -2,6 +2,7 @@
 //! members is a command that begins with [`MEMBERS`].
 
 use std::collections::HashMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -30,7 +31,28 @@ pub(crate) struct NumbersMachine {
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) members: HashMap<RegionId, Vec<GroupMember>>,
     /// Extra bytes stored with each number.
-    pub(crate) padding: usize,
+    pub(crate) padding: Padding,
+}
+
+/// Extra bytes of a value.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Padding {
+    pub(crate) bytes: usize,
+    pub(crate) is_compressible: bool,
+}
+
+impl Padding {
+    /// Appends the bytes for the entry at `index`, which are equal on all replicas.
+    fn append(self, index: u64, value: &mut Vec<u8>) {
+        for position in 0..self.bytes / 8 {
+            let word = if self.is_compressible {
+                7
+            } else {
+                BuildHasherDefault::<DefaultHasher>::new().hash_one((index, position))
+            };
+            value.extend_from_slice(&word.to_be_bytes());
+        }
+    }
 }
 
 /// The prefix of a membership change. No number starts with it.
@@ -131,7 +153,7 @@ impl StateMachine for NumbersMachine {
                     let mut key = task.group.0.to_be_bytes().to_vec();
                     key.extend_from_slice(command);
                     let mut value = index.0.to_be_bytes().to_vec();
-                    value.resize(8 + self.padding, 7);
+                    self.padding.append(index.0, &mut value);
                     batch.put(Cf::Data, key, value);
                 }
             }

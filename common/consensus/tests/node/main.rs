@@ -12,6 +12,7 @@ use std::time::Duration;
 use quorate_consensus::api::{RaftRefusal, Reply};
 use quorate_consensus::members::GroupMember;
 use quorate_consensus::options::RaftOptions;
+use quorate_proto::version::FLOOR_VERSION;
 use quorate_proto::wire::peer::peer_client::PeerClient;
 use quorate_proto::wire::peer::{Frame, Hello, Plane, SnapshotChunk, SnapshotHeader, Whereabouts};
 use quorate_proto::{NodeId, PeerId, Role};
@@ -148,6 +149,7 @@ async fn leadership_is_handed_over_and_refusals_name_the_leader() {
     cluster.stop().await;
 }
 
+/// Returns a handshake as 0.1.8 sends it on a control stream.
 fn valid_hello() -> Hello {
     Hello {
         protocol: 1,
@@ -158,9 +160,19 @@ fn valid_hello() -> Hello {
         plane: Plane::Control.into(),
         lease_ms: 400,
         vote_promise_ms: 600,
-        known_version: 0,
-        newest_protocol: 0,
+        known_version: FLOOR_VERSION,
+        newest_protocol: 2,
     }
+}
+
+/// Returns a stream of one frame from a process that had the same first run as every other one, and
+/// is in a second run that has not ended.
+fn stream_of(incarnation: u64, frame: Frame) -> tonic::Request<tokio_stream::Once<Frame>> {
+    let mut request = tonic::Request::new(tokio_stream::once(frame));
+    let history = [1, 7, 50, 2, incarnation, u64::MAX].map(u64::to_be_bytes).concat();
+    let history = tonic::metadata::MetadataValue::from_bytes(&history);
+    request.metadata_mut().insert_bin("quorate-runs-bin", history);
+    request
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -170,6 +182,8 @@ async fn the_handshake_is_validated_and_announces_an_address() {
     let cases = [
         (Hello { cluster_id: 8, ..good }, "belongs to cluster 7, the caller to cluster 8"),
         (Hello { protocol: 3, ..good }, "newer than ours"),
+        (Hello { known_version: FLOOR_VERSION - 1, ..good }, "the release of n2 is older than"),
+        (Hello { known_version: 0, lease_ms: 0, vote_promise_ms: 0, ..good }, "is older than"),
         (Hello { to_node: 3, ..good }, "stale address"),
         (Hello { vote_promise_ms: 500, ..good }, "reads could be stale"),
         (Hello { lease_ms: 500, ..good }, "400 and 600 here, 500 and 600 at the caller"),
@@ -191,7 +205,7 @@ async fn the_handshake_is_validated_and_announces_an_address() {
     let hello = Some(Hello { from_node: 9, ..good });
     let announce = |address: &str| {
         let at = Some(Whereabouts { address: address.to_owned(), as_of: 6 });
-        tokio_stream::iter([Frame { hello, at, ..Frame::default() }])
+        stream_of(9, Frame { hello, at, ..Frame::default() })
     };
     client.stream(announce("elsewhere:1")).await.unwrap();
     client.stream(announce("nowhere")).await.unwrap();
@@ -207,12 +221,7 @@ async fn a_run_that_ends_before_its_first_heartbeat_is_witnessed() {
     let client = PeerClient::connect(format!("http://{}", cluster.address(1))).await.unwrap();
     let connect = |incarnation: u64| {
         let hello = Some(Hello { incarnation, ..valid_hello() });
-        let mut request =
-            tonic::Request::new(tokio_stream::iter([Frame { hello, ..Frame::default() }]));
-        // The same first run, and a second one that has not ended.
-        let history = [1, 7, 50, 2, incarnation, u64::MAX].map(u64::to_be_bytes).concat();
-        let history = tonic::metadata::MetadataValue::from_bytes(&history);
-        request.metadata_mut().insert_bin("quorate-runs-bin", history);
+        let request = stream_of(incarnation, Frame { hello, ..Frame::default() });
         let mut client = client.clone();
         async move { client.stream(request).await.map(drop) }
     };

@@ -13,7 +13,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::cluster::{CLUSTER, Cluster, Setup, eventually};
+use crate::cluster::{Cluster, Setup, eventually};
+use crate::machine::Padding;
 
 /// Extra bytes stored with the number that each test command writes, so that a few hundred commands
 /// fill many chunks.
@@ -24,7 +25,8 @@ const KEY_COUNT: u64 = 512;
 const BYTES: u64 = KEY_COUNT * (PADDING as u64 + 32);
 
 async fn start(snapshots: SnapshotOptions, groups: &[u64]) -> Cluster {
-    let setup = Setup { raft: crate::small_logs(), snapshots, padding: PADDING, extra_voters: 0 };
+    let padding = Padding { bytes: PADDING, is_compressible: false };
+    let setup = Setup { raft: crate::small_logs(), snapshots, padding, extra_voters: 0 };
     Cluster::set_up(setup, groups, 3).await
 }
 
@@ -247,15 +249,7 @@ struct Sender {
 
 impl Sender {
     async fn call(cluster: &Cluster, to: u64) -> Self {
-        let hello = Hello {
-            protocol: 1,
-            cluster_id: CLUSTER,
-            from_node: 2,
-            to_node: to,
-            incarnation: 9,
-            plane: Plane::Bulk.into(),
-            ..Hello::default()
-        };
+        let hello = Hello { to_node: to, plane: Plane::Bulk.into(), ..crate::valid_hello() };
         let conf = ConfState { voters: vec![1, 2, 3], ..ConfState::default() };
         // The snapshot is older than the applied index, so it is received but then discarded.
         let meta = SnapshotMeta {
@@ -397,11 +391,11 @@ async fn an_unreachable_sender_does_not_keep_its_slot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_is_compressed_once_the_nodes_allow_it() {
-    let mut cluster = start(SnapshotOptions::default(), &[1]).await;
+async fn a_snapshot_is_compressed() {
+    let padding = Padding { bytes: PADDING, is_compressible: true };
+    let setup = Setup { raft: crate::small_logs(), padding, ..Setup::default() };
+    let mut cluster = Cluster::set_up(setup, &[1], 3).await;
     make_lag(&mut cluster, 3, &[1]).await;
-    assert_eq!([1, 2].map(|node| cluster.node(node).counters().compression_saved.get()), [0, 0]);
-    cluster.allow_compression();
     cluster.route_through_proxy(3);
     cluster.start_node(3).await;
     await_caught_up(&cluster, 3, 1).await;

@@ -79,7 +79,6 @@ fn leadership_stays_if_no_voter_is_better() {
         ("1,2,3", "stop 3; tick 50; restart 3"),
         ("1,2,3", "stop 3; tick 50; cut 2-3; restart 3; tick 15; heal"),
         ("1,2,3", "cut 2-3; tick 10; heal"),
-        ("1,2,3", "older 1; cut 2-3"),
         ("1,2,3,4,5", "cut 1-3 2-4 3-5 4-1 5-2"),
     ] {
         let mut runner = started(voters);

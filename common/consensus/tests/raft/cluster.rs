@@ -202,10 +202,9 @@ impl Cluster {
         let neighbours: Vec<NodeId> = self.workers[&node].multi_raft().neighbours().collect();
         let beats = host.liveness.heartbeats(&neighbours, self.time_ms, self.now, &host.quiescent);
         for (to, mut beat) in beats {
-            let is_old = |node: u64| self.hosts.get(&node).is_some_and(|host| host.is_old_version);
-            if is_old(node) || is_old(to.0) {
-                (beat.support, beat.links, beat.pace) = (None, None, None);
-                (beat.silence_ms, beat.wants_reply) = (0, false);
+            let lacks_support = |node| self.hosts.get(&node).is_some_and(|it| it.lacks_support);
+            if lacks_support(node) || lacks_support(to.0) {
+                beat.support = None;
             }
             self.work.heartbeats += 1;
             self.work.heartbeat_bytes += beat.encoded_len();
@@ -329,13 +328,9 @@ impl Cluster {
     }
 
     fn collect_output(&mut self, node: u64) {
-        let host = self.host(node);
-        let (done, is_old_version) = (std::mem::take(&mut host.turn_output), host.is_old_version);
+        let done = std::mem::take(&mut self.host(node).turn_output);
         self.work.messages += done.sent.len();
-        for OutgoingMessage { to, plane, mut envelope } in done.sent {
-            if is_old_version {
-                envelope.applied = 0;
-            }
+        for OutgoingMessage { to, plane, envelope } in done.sent {
             assert_ne!(plane, Plane::Bulk, "a snapshot was sent as an ordinary Raft message");
             self.post(node, to.0, InFlight::Message(Box::new(envelope)));
         }

@@ -58,9 +58,8 @@ pub(crate) struct Host {
     pub(crate) applies_slowly: bool,
     /// The started jobs that wait for a script command.
     pub(crate) paused_jobs: Vec<DiskJob<u64>>,
-    /// Simulates an older version, which neither reports its applied index nor takes part in
-    /// node-level lease renewal (`StoreSupport`).
-    pub(crate) is_old_version: bool,
+    /// Keeps the node out of `StoreSupport`, so that its groups renew their own leases.
+    pub(crate) lacks_support: bool,
     /// False while the node is stopped.
     pub(crate) is_running: bool,
     /// How many times the node has started, including this time.
@@ -180,7 +179,7 @@ impl Host {
             installs_slowly: false,
             applies_slowly: false,
             paused_jobs: Vec::new(),
-            is_old_version: false,
+            lacks_support: false,
             is_running: true,
             starts,
         };

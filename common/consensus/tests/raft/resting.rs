@@ -222,15 +222,3 @@ fn stale_reads_bring_the_closed_timestamp_up_to_date() {
         assert!(lag_ms(&runner) <= 200);
     }
 }
-
-#[test]
-fn a_node_on_an_older_release_keeps_the_full_rate() {
-    let mut runner = idle(24);
-    let (group, leader, followers) = unwatched_group(&mut runner);
-    let elections = runner.cluster.leaders.len();
-    runner.play(&format!("older {leader}; tick 200"));
-    assert!(followers.iter().all(|node| watchers(&mut runner, *node).contains(&leader)));
-    assert_eq!(runner.cluster.leaders.len(), elections);
-    runner.play(&format!("stop {leader}"));
-    assert_eq!(failover_ticks(&mut runner, &[group], &[leader]), 6);
-}

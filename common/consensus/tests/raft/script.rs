@@ -33,8 +33,7 @@
 //! quarantine N rG                     the state machine has found its data damaged
 //! damage-log N rG                     the engine has found a damaged block in the log
 //! copy-disk N · restore-disk N        the disk goes back to a copy, while N is stopped
-//! older N                             N runs an old version: it reports no applied index, and its
-//!                                     liveness heartbeats do not renew leases
+//! no-support N                        N neither gives nor gets store support
 //! manual · auto              step by hand · run until idle after each command
 //! work N · deliver [1->2 …] · deliver-one 1->2 · drop 1->2 … · repeat 1->2
 //!                                     `work` runs one iteration of N's Raft worker
@@ -259,7 +258,7 @@ impl Runner {
             }
             ["copy-disk", node] => self.copy = Some(copy_of(&cluster.host(number(node)).engine)),
             ["restore-disk", node] => cluster.host(number(node)).engine = self.copy.take().unwrap(),
-            ["older", node] => cluster.host(number(node)).is_old_version = true,
+            ["no-support", node] => cluster.host(number(node)).lacks_support = true,
             ["trace", switch] => cluster.trace_messages = *switch == "on",
             ["clock", millis] => cluster.time_ms = number(millis),
             ["fresh", id] => cluster.closed_timestamps(group(id)),

@@ -75,8 +75,9 @@ fn a_restart_of_the_only_supporter_ends_the_lease() {
 }
 
 #[test]
-fn followers_on_an_older_release_are_not_counted() {
-    for (commands, is_supported) in [("older 1", true), ("older 1; older 3", false)] {
+fn followers_that_give_no_support_are_not_counted() {
+    for (commands, is_supported) in [("no-support 1", true), ("no-support 1; no-support 3", false)]
+    {
         let mut runner = Runner::new();
         runner.play(&format!("create r1 1,2,3; {commands}; tick 40"));
         assert_eq!(holds_lease(&runner, leader(&runner)), is_supported, "{commands}");

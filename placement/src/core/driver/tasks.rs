@@ -13,7 +13,7 @@ use quorate_consensus::time::Instant;
 use quorate_proto::tikv_checksum::crc64;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::wire::placement_state::BeginEra;
-use quorate_proto::{RegionId, StoreId, legacy};
+use quorate_proto::{RegionId, StoreId};
 
 use super::gc::advance_safe_points;
 use super::stalls::StallDetector;
@@ -306,13 +306,11 @@ impl LeaderContext<'_> {
             let (region, reason): (RegionId, _) = (order.region, &order.reason);
             tracing::debug!(%store, %region, step = ?order.step, reason, "sending order");
         }
-        let mut orders = wire::StoreOrders {
+        wire::StoreOrders {
             orders: orders.into_iter().map(Into::into).collect(),
             cluster_version: self.leader.common_version(self.state, self.at.now),
             ..wire::StoreOrders::default()
-        };
-        legacy::encode_orders(&mut orders);
-        orders
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use quorate_proto::wire::kvrpcpb::{Context, KvPair, RawBatchPutRequest, RawCheck
 use quorate_proto::wire::raw::{OperationId, WatchRequest};
 use quorate_proto::wire::tikvpb::OnceRequest;
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_proto::{KeyRange, legacy};
+use quorate_proto::{KeyRange, old_encodings};
 
 use super::read::ReadOp;
 use super::unsupported::unsupported_command;
@@ -222,7 +222,9 @@ fn checksum(req: RawChecksumRequest) -> Result<ClientRequest, RequestFailure> {
 }
 
 fn watch(mut req: WatchRequest) -> Result<ClientRequest, RequestFailure> {
-    let is_older_client = legacy::decode_watch_request(&mut req);
+    if !old_encodings::decode_watch_request(&mut req) {
+        return invalid("this client is too old for a timed watch; upgrade it");
+    }
     let WatchRequest { limit_bytes, is_timed, .. } = req;
     let (context, cursor) = (req.context.unwrap_or_default(), req.cursor.unwrap_or_default());
     for bound in [&cursor.start, &cursor.end, &cursor.feed_start, &cursor.feed_end] {
@@ -235,7 +237,7 @@ fn watch(mut req: WatchRequest) -> Result<ClientRequest, RequestFailure> {
     } else if cursor.revision == 0 {
         write(req.context, "", RawWrite::Subscribe(Box::new(cursor), is_timed))
     } else {
-        let poll = WatchPoll::new(context, cursor, limit_bytes, is_timed, is_older_client);
+        let poll = WatchPoll::new(context, cursor, limit_bytes, is_timed);
         Ok(ClientRequest::Watch(Box::new(poll)))
     }
 }

@@ -52,10 +52,6 @@ impl CheckHost for StoreCheckHost {
         self.handler.directory().store().into()
     }
 
-    fn cluster_version(&self) -> u32 {
-        self.handler.directory().version()
-    }
-
     fn peer(&self, region: RegionId) -> Option<PeerId> {
         let local = self.handler.directory().get(region)?;
         local.replicated_region().map(|_| local.peer())

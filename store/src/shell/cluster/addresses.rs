@@ -59,8 +59,8 @@ impl AddressResolver for AddressBook {
         self.dialer.clone()
     }
 
-    fn cluster_version(&self) -> Option<u32> {
-        Some(self.cluster.required_version())
+    fn cluster_version(&self) -> u32 {
+        self.cluster.required_version()
     }
 
     fn require_version(&self, version: u32) -> Result<(), EngineError> {

@@ -8,13 +8,12 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::future::join_all;
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::consistency::check_step::Step;
 use quorate_proto::wire::consistency::{
     CheckBegin, CheckReport, CheckStep, RepairRequest, StateChecksum,
 };
 use quorate_proto::wire::placement::CheckFinding;
-use quorate_proto::{KeyRange, PeerId, RegionId, reason};
+use quorate_proto::{KeyRange, PeerId, RegionId};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -38,9 +37,8 @@ impl ConsistencyService {
     /// Checks a group that this process leads, or repairs it from the local replica.
     ///
     /// # Errors
-    /// `FAILED_PRECONDITION` if the cluster version is too low. `UNAVAILABLE` if the group is not
-    /// led here, the marker does not commit, the leader, members or keys change before it is
-    /// applied, or placement cannot record the result.
+    /// `UNAVAILABLE` if the group is not led here, the marker does not commit, the leader, members
+    /// or keys change before it is applied, or placement cannot record the result.
     pub async fn run_check(
         &self,
         group: RegionId,
@@ -52,19 +50,6 @@ impl ConsistencyService {
                 "{name} is not led by this node, or is being merged"
             )));
         };
-        match self.host.cluster_version() {
-            0 => return Err(Status::unavailable("the cluster version is not known yet")),
-            version if !allows(version, Feature::ConsistencyChecks) => {
-                let why =
-                    reason::version_too_low("consistency checks need", Feature::ConsistencyChecks);
-                return Err(Status::failed_precondition(why));
-            }
-            version if repair.is_some() && !allows(version, Feature::DisputedKeys) => {
-                let why = reason::version_too_low("a repair needs", Feature::DisputedKeys);
-                return Err(Status::failed_precondition(why));
-            }
-            _ => {}
-        }
         let keys = self.host.keys(group);
         if let Some(repair) = repair {
             self.check_source(repair)?;
@@ -95,7 +80,6 @@ impl ConsistencyService {
             is_disputed: repair.is_some(),
             source_peer_id: 0,
         };
-        let has_majority = matches!(judge(&report), ConsistencyVerdict::Divergent { .. });
         let recorded = self.record(keys, &mut report).await;
         // Without placement, the replicas may raise an alert, but must not rebuild anything.
         if repair.is_some() || judge(&report) != ConsistencyVerdict::Unresolved {
@@ -106,11 +90,6 @@ impl ConsistencyService {
             report.source_peer_id = repair_source(&report, repair).map_or(0, |peer| peer.0);
         }
         self.checks.history.lock().count(&judge(&report));
-        // A replica of an older release would ignore the dispute, and follow the majority.
-        let may_be_older = !allows(self.host.cluster_version(), Feature::DisputedKeys);
-        if may_be_older && has_majority && report.is_disputed {
-            return Ok(report);
-        }
 
         // Deliver to the local replica last, because a diverged placement member stops its process.
         let (mut local, mut remote) = (Vec::new(), Vec::new());

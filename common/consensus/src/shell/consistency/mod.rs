@@ -48,9 +48,6 @@ pub trait CheckHost: Send + Sync + 'static {
     /// Returns the id of this process.
     fn node(&self) -> NodeId;
 
-    /// Returns the cluster version, as far as this process knows it.
-    fn cluster_version(&self) -> u32;
-
     /// Returns the local replica of a group, if it has data.
     fn peer(&self, group: RegionId) -> Option<PeerId>;
 

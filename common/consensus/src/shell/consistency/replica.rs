@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::consistency::check_step::Step;
 use quorate_proto::wire::consistency::{CheckReport, CheckStep, StateChecksum};
 use quorate_proto::wire::placement::incident::Level;
@@ -112,9 +111,7 @@ impl ConsistencyService {
         }
         let has_changed = self.checks.history.lock().record(group, &outcome);
         if has_changed && outcome == ConsistencyVerdict::Unresolved {
-            let is_recorded =
-                report.is_disputed && allows(self.host.cluster_version(), Feature::DisputedKeys);
-            let text = reason::replicas_differ(&name, index, is_recorded);
+            let text = reason::replicas_differ(&name, index, report.is_disputed);
             self.monitor.record_event(Level::Critical, UNRESOLVED, text);
         } else if has_changed {
             self.monitor.record_event(Level::Info, RESOLVED, reason::replicas_agree(&name));

@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_proto::version::Feature;
 use quorate_proto::wire::placement_state::goal::{self, Kind};
 use quorate_proto::wire::placement_state::{self as wire, LifecycleState as Stage};
-use quorate_proto::{Epoch, KeyRange, NodeId, PeerId, RegionId, StoreId, Term, legacy};
+use quorate_proto::{Epoch, KeyRange, NodeId, PeerId, RegionId, StoreId, Term, old_encodings};
 
 use super::scheduling_fields::{ended_from_wire, ended_to_wire};
 use super::{BadCommand, Plan};
@@ -171,7 +171,7 @@ fn goal_to_wire(goal: &OperatorGoal) -> Kind {
         }
         OperatorGoal::Split { keys } => Kind::Split(goal::Split { keys: keys.clone() }),
         OperatorGoal::SplitByLoad { parts } => {
-            Kind::Split(goal::Split { keys: legacy::load_split_keys(*parts) })
+            Kind::Split(goal::Split { keys: old_encodings::load_split_keys(*parts) })
         }
         OperatorGoal::Members(MemberChange::Add { to, role }) => {
             let analytics = *role == ReplicaRole::PermanentLearner;
@@ -206,7 +206,7 @@ fn goal_from_wire(goal: Kind) -> OperatorGoal {
             return OperatorGoal::TransferLeader { from: StoreId(goal.from), to: StoreId(goal.to) };
         }
         Kind::Split(goal::Split { keys }) => {
-            return match legacy::load_split_parts(&keys) {
+            return match old_encodings::load_split_parts(&keys) {
                 Some(parts) => OperatorGoal::SplitByLoad { parts },
                 None => OperatorGoal::Split { keys },
             };

@@ -14,7 +14,7 @@ use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::metapb::RegionEpoch;
 use quorate_proto::wire::placement::order::Step;
 use quorate_proto::wire::placement::{self as wire, DestroyPeerStep};
-use quorate_proto::{Epoch, PeerId, RegionId, StoreId, Term, legacy};
+use quorate_proto::{Epoch, PeerId, RegionId, StoreId, Term, old_encodings};
 
 use super::{Agent, AgentEffect, OUTCOME_UNKNOWN};
 use crate::core::background::merge::{self, MergeError};
@@ -130,7 +130,7 @@ impl Agent {
                 return Ok("transferring leadership");
             }
             Step::Split(mut step) => {
-                legacy::decode_split(&mut step);
+                old_encodings::decode_split(&mut step);
                 if local.merging().is_some() {
                     return Err(refused(RegionError::Merging(id)));
                 }

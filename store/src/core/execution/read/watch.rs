@@ -20,7 +20,7 @@ use quorate_proto::wire::kvrpcpb::Context;
 use quorate_proto::wire::raw::change::Kind;
 use quorate_proto::wire::raw::{Change, ChangeTime, Cursor, WatchResponse, WatchTimes};
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
-use quorate_proto::{KeyRange, RegionId, legacy};
+use quorate_proto::{KeyRange, RegionId};
 
 use super::{ReadError, ReadPath};
 use crate::core::execution::result::RequestResult;
@@ -42,8 +42,6 @@ pub struct WatchPoll {
     cursor: Cursor,
     limit_bytes: usize,
     is_timed: bool,
-    /// The client reads the times in their [`legacy`] encoding.
-    is_older_client: bool,
     /// The times of the changes in the response to a timed poll.
     times: Vec<ChangeTime>,
     /// The watch log's last revision, read under the lease after the poll arrived.
@@ -141,18 +139,9 @@ impl WatchPoll {
         cursor: Cursor,
         limit_bytes: u64,
         is_timed: bool,
-        is_older_client: bool,
     ) -> Self {
         let limit_bytes = limit_bytes.min(2 * PAGE_BYTES as u64) as usize;
-        Self {
-            context,
-            cursor,
-            limit_bytes,
-            is_timed,
-            is_older_client,
-            times: Vec::new(),
-            confirmed_revision: None,
-        }
+        Self { context, cursor, limit_bytes, is_timed, times: Vec::new(), confirmed_revision: None }
     }
 
     /// Returns the polled region.
@@ -209,9 +198,6 @@ impl WatchPoll {
                 .confirmed_revision
                 .is_some_and(|last| response.next.iter().all(|next| next.revision > last));
             response.times = Some(WatchTimes { times: self.times, is_current });
-        }
-        if self.is_older_client {
-            legacy::encode_watch_response(&mut response);
         }
         response
     }
