@@ -21,6 +21,7 @@ mod performance;
 mod placement_membership;
 mod quotas;
 mod recovery;
+mod replay;
 mod rule_scopes;
 mod rules;
 mod schedule;
