@@ -175,28 +175,3 @@ pub fn check_bound(key: &[u8]) -> Result<(), OutOfBounds> {
 pub fn check_value(value: &[u8]) -> Result<(), OutOfBounds> {
     if value.len() > MAX_VALUE_BYTES { Err(OutOfBounds::LongValue(value.len())) } else { Ok(()) }
 }
-
-/// The size limits of writes, in bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SizeLimits {
-    /// Maximum key size.
-    pub key: usize,
-    /// Maximum value size.
-    pub value: usize,
-    /// Maximum size of a Raft command.
-    pub entry: usize,
-}
-
-impl SizeLimits {
-    /// The limits of this release.
-    pub const PRESENT: SizeLimits =
-        SizeLimits { key: MAX_KEY_BYTES, value: MAX_VALUE_BYTES, entry: MAX_ENTRY_BYTES };
-    /// The limits up to cluster version 5.
-    pub const FORMER: SizeLimits =
-        SizeLimits { key: 4 * 1024, value: 1024 * 1024, entry: 3 * 1024 * 1024 };
-
-    /// Returns the limits that every server of a cluster with this version accepts.
-    pub const fn of(cluster_version: u32) -> SizeLimits {
-        if cluster_version >= LARGE_SINCE { SizeLimits::PRESENT } else { SizeLimits::FORMER }
-    }
-}

@@ -26,7 +26,7 @@ use crate::core::SplitOptions;
 pub use sizing::{DERIVED, MIN_MEMORY_MIB};
 
 /// The default of `log.slow_request_ms`. Like the other log settings, it is not a field of
-/// [`StoreConfig`]; the configuration source that is passed to [`run_with`](crate::run_with)
+/// [`StoreConfig`]; the configuration source that is passed to [`run`](crate::run())
 /// provides it.
 pub const DEFAULT_SLOW_REQUEST_MS: u64 = 500;
 /// Minimum of `limits.answer_bytes`: fits the largest response, or four responses of 4 MiB, the

@@ -26,4 +26,4 @@ mod shell;
 pub use config::StoreConfig;
 pub use error::StoreError;
 pub use shell::process::{identity, roles};
-pub use shell::run::{StoreLink, run, run_linked, run_with};
+pub use shell::run::{StoreLink, run};

@@ -158,16 +158,16 @@ fn metric(node: &TestProcess, name: &str) -> Option<f64> {
     Some(samples.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).sum())
 }
 
-/// Returns the nanoseconds that `nodes` spent on Raft log writes, fsynced or not, and the number of
+/// Returns the seconds that `nodes` spent on Raft log writes, fsynced or not, and the number of
 /// their Raft log fsyncs.
 fn syncs(nodes: &[TestProcess]) -> (f64, f64) {
     let sum = |name: &str| nodes.iter().filter_map(|node| metric(node, name)).sum::<f64>();
-    (sum("quorate_raft_log_nanoseconds_total"), sum("quorate_raft_log_syncs_total"))
+    (sum("quorate_raft_log_write_seconds_total"), sum("quorate_raft_log_syncs_total"))
 }
 
 /// Returns the microseconds of Raft log writes per fsync between two results of [`syncs`].
 fn mean_sync(from: (f64, f64), to: (f64, f64)) -> f64 {
-    (to.0 - from.0) / (to.1 - from.1).max(1.0) / 1_000.0
+    (to.0 - from.0) / (to.1 - from.1).max(1.0) * 1e6
 }
 
 /// Returns the bytes that the processes have written to disk.

@@ -11,7 +11,7 @@ use crate::conditions::TIMEOUT;
 const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/prometheus-rules.yml");
 const DASHBOARD: &str = include_str!("../../docs/grafana-dashboard.json");
 
-/// Checks that promtool complains only about deprecated metrics whose replacement is exported.
+/// Checks that promtool has no complaint about the metrics of `node`.
 pub(crate) fn lint_metrics(node: &TestProcess) {
     let page = node.page("/metrics").unwrap().body;
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -20,14 +20,7 @@ pub(crate) fn lint_metrics(node: &TestProcess) {
         Command::new("promtool").args(["check", "metrics"]).stdin(file.reopen().unwrap()).output();
     let output = output.expect("cannot run promtool from the PATH; see docs/testing.md");
     let complaints = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    // Status 3 means that the page is valid but has lint problems.
-    assert!(matches!(output.status.code(), Some(0 | 3)), "{complaints}");
-    for complaint in complaints.lines() {
-        let help = format!("# HELP {} Deprecated: use ", complaint.split(' ').next().unwrap());
-        let replacement = page.lines().find_map(|line| line.strip_prefix(&help)?.strip_suffix('.'));
-        let is_alias = replacement.is_some_and(|name| page.contains(&format!("# TYPE {name} ")));
-        assert!(is_alias, "{}: {complaint}", node.name);
-    }
+    assert!(output.status.success(), "{}: {complaints}", node.name);
 }
 
 /// A Prometheus server that has loaded the alert rules and scrapes a cluster.

@@ -9,10 +9,7 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use quorate_proto::access::{Requirement, rpc_requirement};
 use quorate_proto::forwarding::{FORWARD_TO, FORWARDED};
-use quorate_proto::version::Feature;
-use quorate_server::forward::{
-    ForwardingPolicy, Upstream, Upstreams, require_version, take_target,
-};
+use quorate_server::forward::{ForwardingPolicy, Upstream, Upstreams, take_target};
 use quorate_server::listen::Caller;
 use quorate_server::security::require;
 use tonic::Status;
@@ -110,7 +107,6 @@ impl MemberForwarding {
     /// Returns the slot of the member or store at `address`, if calls may be relayed to it.
     fn slot_of(&self, address: &str) -> Result<u64, Status> {
         let state = self.service_context.state.read();
-        require_version(state.cluster().map_or(0, |cluster| cluster.version), Feature::Relays)?;
         let member = self.service_context.local.members(&state).find(|it| it.address == address);
         let store = || {
             let mut stores = state.stores().values().filter(|it| it.address == address);

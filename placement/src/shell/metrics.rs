@@ -178,11 +178,6 @@ pub(super) fn write(context: &ServiceContext, engine: &dyn Engine, page: &mut Ex
                 unsatisfiable as u64,
             ),
             ("last_event", "sequence number of the last event", state.events().last()),
-            (
-                "gc_safe_point_ms",
-                "Deprecated: use quorate_placement_gc_safe_point_timestamp_seconds.",
-                state.safe_points().gc.physical_ms(),
-            ),
         ] {
             page.gauge(&format!("quorate_placement_{name}"), help, value);
         }

@@ -41,7 +41,3 @@ pub use replica::machine::{ApplyListener, StoreMachine};
 pub use state::directory::{
     AdmittedRegion, LocalRegion, PeerAdmission, RegionDirectory, ReplicaState,
 };
-
-// Keeps the published import path of `BootstrapError`, which converts to a `StoreError`.
-#[doc(hidden)]
-pub use replica::startup;

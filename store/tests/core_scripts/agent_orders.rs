@@ -3,7 +3,6 @@
 
 use quorate_consensus::members::MembersRefusal;
 use quorate_consensus::view::PeerProgress;
-use quorate_proto::limits::RAISED_EPOCHS_SINCE;
 use quorate_proto::wire::placement::change_peers_step::Change;
 use quorate_proto::wire::placement::order::Step;
 use quorate_proto::wire::placement::{
@@ -159,8 +158,6 @@ fn raise(region_id: u64, to: u64) -> Step {
 #[test]
 fn an_epoch_or_a_term_is_raised_only_within_bounds() {
     let mut script = Script::connected();
-    assert_eq!(script.order_result(raise(1, 9)), "", "older stores would skip the command");
-    script.world.directory().set_cluster_version(RAISED_EPOCHS_SINCE);
     for to in [0, 1, u64::MAX] {
         assert_eq!(script.order_result(raise(1, to)), "refused: the new epoch of r1 is invalid");
     }
@@ -175,7 +172,6 @@ fn an_epoch_or_a_term_is_raised_only_within_bounds() {
 #[test]
 fn a_target_commits_its_pending_merge_before_it_raises_its_epoch() {
     let mut script = with_frozen_source();
-    script.world.directory().set_cluster_version(RAISED_EPOCHS_SINCE);
     let effects = script.order(raise(2, 1 << 40));
     script.apply(effects);
     assert!(script.world.region(2).range.contains(b"a"));

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use quorate_proto::Tso;
 use quorate_proto::alignment::{MAX_SEQUENCE_BYTES, MAX_SEQUENCE_VALUES};
-use quorate_proto::limits::ALIGNED_COMMITS_SINCE;
 use quorate_proto::wire::kvrpcpb::atomic_write::{Condition, Update};
 use quorate_proto::wire::kvrpcpb::{
     AtomicMismatch, PrewriteRequest, PrewriteResponse, SequenceValue, ValidatedRead, ValueSequence,
@@ -126,7 +125,7 @@ fn a_sequence_cannot_share_a_start_timestamp() {
 }
 
 #[test]
-fn requests_beyond_a_limit_or_the_cluster_version_are_refused() {
+fn requests_beyond_a_limit_are_refused() {
     let large = Some(Bytes::from(vec![0; MAX_SEQUENCE_BYTES + 1]));
     for (request, reason) in [
         (PrewriteRequest { aligned_one_pc: 12, ..put(30) }, "at most 11"),
@@ -137,9 +136,4 @@ fn requests_beyond_a_limit_or_the_cluster_version_are_refused() {
         let (_, parsed) = ClientRequest::parse(RequestCmd::Prewrite(request.into())).unwrap();
         assert!(matches!(parsed, Err(RequestFailure::Invalid(it)) if it.contains(reason)));
     }
-    let mut leader = Leader::new();
-    leader.store = super::txn_scheduler::Store::at_version(ALIGNED_COMMITS_SINCE - 1);
-    let mut task = leader.task(put(30));
-    let end = leader.run(&mut task, TxnStep::Continue);
-    assert!(matches!(end, TxnStep::Respond(Err(RequestFailure::Invalid(_)))), "{end:?}");
 }

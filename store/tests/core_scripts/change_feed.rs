@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_client::change_feed::{FeedEvent, FeedMerger, FeedOptions, NextRound};
 use quorate_engine::{Cf, EngineError, WriteBatch};
-use quorate_proto::limits::CHANGE_FEED_SINCE;
 use quorate_proto::wire::change_feed::read_response::Result as ReadResult;
 use quorate_proto::wire::change_feed::{HistoryGap, Position};
 use quorate_proto::wire::kvrpcpb::{
@@ -27,7 +26,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 
 use super::offered_commit_ts::FRESH;
 use super::txn_scheduler::{NOW, Store, parse};
-use super::world::{STORE, World, child, peer, region, stamp};
+use super::world::{STORE, World, child, edited, peer, region, stamp};
 use super::{install, merge};
 
 const AMPLE_LIMITS: FeedLimits = FeedLimits { index_bytes: 1 << 20, scan_bytes: 1 << 20 };
@@ -101,9 +100,19 @@ impl Store {
     }
 }
 
-fn delete_versions_in(world: &mut World, id: u64, start: &[u8], end: &[u8]) {
-    let (stamp, range) = (stamp(&world.region(id), 0), mvcc::encoded_range(start, end));
-    world.apply(id, command::delete_versions(stamp, Term(6), range, CHANGE_FEED_SINCE).unwrap());
+fn deletion(world: &World, id: u64, start: &[u8], end: &[u8]) -> Bytes {
+    let range = mvcc::encoded_range(start, end);
+    command::delete_versions(stamp(&world.region(id), 0), Term(6), range).unwrap()
+}
+
+/// Returns a command as it is in a log from before history gaps were exact.
+fn with_inexact_gap(command: Bytes) -> Bytes {
+    edited(command, |it| it.keeps_history = false)
+}
+
+/// Returns a command as it is in a log from before the change feed.
+fn without_gap(command: Bytes) -> Bytes {
+    edited(with_inexact_gap(command), |it| it.opens_gap = false)
 }
 
 fn raise_safe_point(world: &mut World, to: u64) {
@@ -314,7 +323,7 @@ fn a_range_deletion_ends_the_feeds_that_it_affects() {
     let mut store = Store::new();
     let mut feed = Feed::of_all_keys(&store, 0);
     assert_eq!(feed.read_page(&store, 10), Ok(10));
-    delete_versions_in(&mut store.world, 1, b"c", b"e");
+    store.world.apply(1, deletion(&store.world, 1, b"c", b"e"));
     assert!(
         matches!(feed.read_page(&store, 20), Err(ReadResult::Retry(_))),
         "expected a retry while the deletion's HistoryGap has no until_ts"
@@ -339,14 +348,29 @@ fn a_range_deletion_ends_the_feeds_that_it_affects() {
 }
 
 #[test]
-fn history_gaps_survive_merges_splits_restarts_and_snapshots() {
+fn an_ingestion_opens_the_gap_that_its_command_asks_for() {
+    let covered = |edit: fn(Bytes) -> Bytes| {
+        let mut world = World::new(vec![region(1, "", "")]);
+        let command = super::ingest::stage(&world, 1, true, &[("c", "file")]).unwrap();
+        world.apply(1, edit(command));
+        let ranges =
+            stored_gaps(&world, 1).into_iter().map(|gap| KeyRange::new(gap.start, gap.end));
+        let ranges = Vec::from_iter(ranges);
+        [b"a", b"c"].map(|key| ranges.iter().any(|it| it.contains(mvcc::Key::new(key).encoded())))
+    };
+    assert_eq!(covered(std::convert::identity), [false, true]);
+    assert_eq!(covered(with_inexact_gap), [true, true]);
+    assert_eq!(covered(without_gap), [false, false]);
+}
+
+#[test]
+fn gaps_of_old_commands_survive_merges_splits_restarts_and_snapshots() {
     let mut world: World = World::three_regions();
-    let (stamp, range) = (stamp(&world.region(2), 0), mvcc::encoded_range(b"n", b"o"));
-    world.apply(2, command::delete_versions(stamp, Term(6), range, CHANGE_FEED_SINCE - 1).unwrap());
-    assert_eq!(stored_gaps(&world, 2), [], "an older cluster version must record no gaps");
+    world.apply(2, without_gap(deletion(&world, 2, b"n", b"o")));
+    assert_eq!(stored_gaps(&world, 2), []);
     let deleted = (0..20).map(|number| [&[b'n', number][..], &[0; 1_000]].concat());
     for key in deleted.clone() {
-        delete_versions_in(&mut world, 2, &key, &[&key[..], b"z"].concat());
+        world.apply(2, with_inexact_gap(deletion(&world, 2, &key, &[&key[..], b"z"].concat())));
     }
     let gaps = stored_gaps(&world, 2);
     assert!(gaps.len() == 8 && gaps.iter().all(|gap| gap.start.len() + gap.end.len() <= 256));

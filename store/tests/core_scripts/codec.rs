@@ -6,13 +6,12 @@ use proptest::prelude::*;
 use prost::Message;
 use quorate_engine::{Engine, EngineError, MemoryEngine, WriteBatch};
 use quorate_proto::limits::{
-    KNOWN_VERSION, MAX_BATCH_ITEMS, MAX_ENTRY_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, OutOfBounds,
-    SizeLimits,
+    MAX_BATCH_ITEMS, MAX_ENTRY_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, OutOfBounds,
 };
 use quorate_proto::wire::command::{Command, RegionState, StoreIdent, Write};
 use quorate_proto::{KeyRange, RegionId};
 use quorate_store::core::format::command::{
-    CommandError, Commands, Stamp, check_bounds, delete_all, delete_range, put, put_all, split,
+    CommandError, Commands, Stamp, delete_all, delete_range, put, put_all, split,
 };
 use quorate_store::core::format::keys;
 
@@ -167,33 +166,6 @@ fn every_limit_has_its_own_error() {
     assert!(put(STAMP, &long[1..], &largest).is_ok());
     assert!(put(STAMP, b"k", b"").is_ok());
     assert!(OutOfBounds::EmptyKey.to_string().contains("at least one byte"));
-}
-
-#[test]
-fn writes_above_the_former_size_limits_require_cluster_version_6() {
-    let former = SizeLimits::of(5);
-    let pair = |key: usize, value: usize| put(STAMP, &vec![b'k'; key], &vec![0; value]).unwrap();
-    let four_puts = |key: &[u8], value: usize| {
-        let value = vec![0; value];
-        put_all(STAMP, &[(key, &value), (b"b", &value), (b"c", &value), (b"d", &value)]).unwrap()
-    };
-    for (command, what, bytes, limit) in [
-        (pair(former.key + 1, 1), "key", former.key + 1, former.key),
-        (pair(1, former.value + 1), "value", former.value + 1, former.value),
-    ] {
-        assert_eq!(check_bounds(&command, SizeLimits::of(KNOWN_VERSION)), Ok(()));
-        let refused = check_bounds(&command, former).unwrap_err();
-        assert_eq!(refused, CommandError::OverClusterLimit { what, bytes, limit });
-        assert!(refused.to_string().contains("`quorate settings set cluster_version=6`"));
-    }
-    let refused = check_bounds(&four_puts(b"a", former.value), former);
-    assert!(
-        matches!(refused, Err(CommandError::OverClusterLimit { what: "batch", .. })),
-        "{refused:?}"
-    );
-    assert_eq!(check_bounds(&pair(former.key, former.value), former), Ok(()));
-    assert_eq!(check_bounds(&four_puts(b"a", former.value / 2), former), Ok(()));
-    assert_eq!(SizeLimits::of(0), former, "an unknown cluster version must use the former limits");
 }
 
 #[test]

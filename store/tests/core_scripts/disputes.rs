@@ -40,11 +40,10 @@ fn store<D: Disk>(value: &str) -> World<D> {
     world
 }
 
-/// Has placement respond that the regions `ids` are disputed, with the keys in `bounds`.
-fn respond(world: &World<impl Disk>, ids: &[u64], bounds: &[&'static str]) {
+/// Has placement respond that the keys in `bounds` are disputed.
+fn respond(world: &World<impl Disk>, bounds: &[&'static str]) {
     let mut orders = StoreOrders {
         time_ms: 1,
-        disputed_region_ids: ids.to_vec(),
         disputed_bounds: bounds.iter().map(|bound| (*bound).into()).collect(),
         ..StoreOrders::default()
     };
@@ -55,7 +54,7 @@ fn respond(world: &World<impl Disk>, ids: &[u64], bounds: &[&'static str]) {
 
 fn disputed<D: Disk>() -> World<D> {
     let world = store("right");
-    respond(&world, &[1], &["c", "d"]);
+    respond(&world, &["c", "d"]);
     world
 }
 
@@ -202,7 +201,7 @@ fn every_overwrite_and_removal_saves_exactly_the_disputed_replicas() {
     for (number, destroy) in ways.into_iter().enumerate() {
         for (bounds, expected) in [(["c", "d"], RIGHT), (["x", ""], NOTHING)] {
             let world: World = store("right");
-            respond(&world, &[99], &bounds);
+            respond(&world, &bounds);
             // Placement does not respond after this restart.
             let mut world = world.crash(0);
             destroy(&mut world);
@@ -256,7 +255,7 @@ fn a_store_that_has_missed_the_dispute_learns_it_from_the_snapshot() {
     let mut sender: World = store("wrong");
     sender.split(1, vec![child(4, "f")]);
     let checked = sender.applier.snapshot(RegionId(1)).unwrap().unwrap().state;
-    respond(&sender, &[4], &["", "f"]);
+    respond(&sender, &["", "f"]);
     assert_eq!(sender.applier.snapshot(RegionId(1)).unwrap().unwrap().state, checked);
     let mut world: World = store("right");
     install(&sender, 1, &mut world);
@@ -268,7 +267,7 @@ fn a_dispute_that_placement_has_missed_lasts_until_it_is_listed_or_ended() {
     type End = fn(&World);
     let ends: [(End, &[&str]); 3] = [
         (|_| {}, RIGHT),
-        (|world| respond(world, &[1], &["", "m"]), &[]),
+        (|world| respond(world, &["", "m"]), &[]),
         (|world| world.directory().disputes().observe(KeyRange::new("", "m"), false), &[]),
     ];
     for (end, expected) in ends {
@@ -278,7 +277,7 @@ fn a_dispute_that_placement_has_missed_lasts_until_it_is_listed_or_ended() {
         let mut world = world.crash(0);
         assert!(world.local(1).view().is_disputed() && !world.local(2).view().is_disputed());
         end(&world);
-        respond(&world, &[], &[]);
+        respond(&world, &[]);
         overwrite(&mut world);
         assert_eq!(copies(&world.engine), expected);
     }
@@ -286,43 +285,32 @@ fn a_dispute_that_placement_has_missed_lasts_until_it_is_listed_or_ended() {
 
 #[test]
 fn a_copy_that_was_made_in_doubt_stays_only_if_its_keys_are_disputed() {
-    let doubts: [fn(World) -> World; 2] = [
-        // The previous release recorded no disputes.
-        |world| {
-            let mut batch = WriteBatch::new();
-            batch.delete(Cf::Meta, "disputes");
-            world.engine.write_synced(batch).unwrap();
-            world.restarted()
-        },
-        // An older placement names a region that this store does not know.
-        |world| {
-            respond(&world, &[4], &[]);
-            world
-        },
-    ];
-    for doubt in doubts {
-        for (bounds, expected) in [(["c", "d"], RIGHT), (["x", ""], NOTHING)] {
-            let mut world = doubt(store("right"));
-            overwrite(&mut world);
-            let reported = || saved::settle(&world.engine, world.directory().disputes()).unwrap();
-            assert!(reported().is_empty());
-            assert_eq!(copies(&world.engine), RIGHT);
-            respond(&world, &[4], &bounds);
-            assert_eq!(reported().is_empty(), expected.is_empty());
-            // The end of the dispute does not drop the copy.
-            respond(&world, &[], &[]);
-            assert_eq!(reported().is_empty(), expected.is_empty());
-            assert_eq!(copies(&world.engine), expected);
-        }
+    for (bounds, expected) in [(["c", "d"], RIGHT), (["x", ""], NOTHING)] {
+        // The directory is from a release that recorded no disputes.
+        let world: World = store("right");
+        let mut batch = WriteBatch::new();
+        batch.delete(Cf::Meta, "disputes");
+        world.engine.write_synced(batch).unwrap();
+        let mut world = world.restarted();
+        overwrite(&mut world);
+        let reported = || saved::settle(&world.engine, world.directory().disputes()).unwrap();
+        assert!(reported().is_empty());
+        assert_eq!(copies(&world.engine), RIGHT);
+        respond(&world, &bounds);
+        assert_eq!(reported().is_empty(), expected.is_empty());
+        // The end of the dispute does not drop the copy.
+        respond(&world, &[]);
+        assert_eq!(reported().is_empty(), expected.is_empty());
+        assert_eq!(copies(&world.engine), expected);
     }
 }
 
 #[test]
 fn a_local_dispute_outlasts_a_rebuild_of_placement() {
     let mut world: World = store("right");
-    respond(&world, &[1, 2], &["c", "d", "n", "o"]);
+    respond(&world, &["c", "d", "n", "o"]);
     world.directory().disputes().keep_unlisted(&[KeyRange::new("", "m")].into_iter().collect());
-    respond(&world, &[], &[]);
+    respond(&world, &[]);
     remove(&mut world);
     world.applier.destroy(RegionId(2)).unwrap();
     assert_eq!(copies(&world.engine), RIGHT);
@@ -370,7 +358,7 @@ fn a_copy_has_every_record_until_it_is_discarded<D: Disk>() {
     }
     world.engine.write(batch).unwrap();
     let before = Cf::REGIONAL.map(|cf| dump(&world.engine, cf));
-    respond(&world, &[1], &["", ""]);
+    respond(&world, &["", ""]);
     world.applier.destroy(RegionId(1)).unwrap();
 
     let world = world.restarted();

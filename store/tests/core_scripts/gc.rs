@@ -36,7 +36,6 @@ struct Store {
 impl Store {
     fn new() -> Self {
         let script = Script::connected();
-        script.world.directory().set_cluster_version(quorate_proto::limits::KNOWN_VERSION);
         for id in [1, 2] {
             let end = Instant::from_millis(3_600_000);
             script.world.local(id).view().grant(end, end);

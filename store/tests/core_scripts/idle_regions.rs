@@ -1,7 +1,6 @@
 //! Tests that the agent leaves quiescent regions alone, and still does their work on time.
 
 use quorate_consensus::liveness::quiescence::QuiescentPeriod;
-use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::kvrpcpb::RawPutRequest;
 use quorate_proto::wire::placement::{SafePoints, StoreOrders};
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
@@ -21,7 +20,6 @@ fn idle_store() -> Script {
     let bound = |id: u64| if id.is_multiple_of(LAST) { String::new() } else { format!("k{id:03}") };
     let mut script =
         Script::new((1..=LAST).map(|id| region(id, &bound(id - 1), &bound(id))).collect());
-    script.world.directory().set_cluster_version(KNOWN_VERSION);
     (1..=LAST).for_each(|id| set_quiescent(&script, id, true));
     script.step(AgentEvent::Tick);
     script.step(AgentEvent::Connected);

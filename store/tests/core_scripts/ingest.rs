@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use quorate_engine::{Cf, Engine, EngineError, MemoryEngine};
 use quorate_proto::RegionId;
-use quorate_proto::limits::{KNOWN_VERSION, MAX_KEY_BYTES};
+use quorate_proto::limits::MAX_KEY_BYTES;
 use quorate_proto::wire::command::Command;
 use quorate_proto::wire::command::command::Raw;
 use quorate_proto::wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
@@ -29,7 +29,6 @@ fn plan<D: Disk>(
     transactional: bool,
 ) -> Result<IngestPlan, RegionError> {
     world.lead(id);
-    world.directory().set_cluster_version(KNOWN_VERSION);
     let context = Some(context(&world.region(id)));
     let start_ts = world.local(id).raw().time_ms() << 18;
     IngestPlan::new(

@@ -140,7 +140,7 @@ fn the_live_size_is_that_of_the_newest_committed_values() {
                 1 => {
                     let range = encoded_range(keys[0].as_bytes(), key(number + 1).as_bytes());
                     store.apply(1, |region| {
-                        delete_versions(stamp(region, 0), Term(0), range, 0).unwrap()
+                        delete_versions(stamp(region, 0), Term(0), range).unwrap()
                     });
                     sizes[number] = 0;
                 }

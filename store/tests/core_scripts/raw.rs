@@ -38,7 +38,6 @@ fn world() -> World {
 
 fn parse(world: &World, id: u64, request: impl Fn(Option<Context>) -> RequestCmd) -> ClientRequest {
     world.lead(id);
-    world.directory().set_cluster_version(KNOWN_VERSION);
     ClientRequest::parse(request(Some(context(&world.region(id))))).unwrap().1.unwrap()
 }
 
@@ -212,15 +211,6 @@ fn operation_ids_of_both_regions_survive_a_merge() {
 }
 
 #[test]
-fn unknown_cluster_version_is_not_reported_as_too_old() {
-    let world = world();
-    let ClientRequest::Write(write) = parse(&world, 1, put("v".into(), 60)) else { panic!() };
-    world.directory().set_cluster_version(0);
-    let refused = write.prepare(&world.directory(), NOW);
-    assert!(matches!(refused, Err(RequestFailure::Region(RegionError::Busy(_)))), "{refused:?}");
-}
-
-#[test]
 fn a_retried_range_delete_skips_the_range_already_deleted() {
     let (mut world, id) = (world(), WriteSession::new(1).begin(NOW));
     for end in ["m", ""] {
@@ -361,7 +351,7 @@ fn watch_history_is_bounded_and_missed_changes_are_reported() {
 }
 
 #[test]
-fn a_compare_and_delete_needs_cluster_version_11_and_is_seen_by_watchers() {
+fn a_compare_and_delete_is_seen_by_watchers() {
     let delete = |expected: &'static str| {
         move |context| {
             let (key, previous_value) = ("a".into(), expected.into());
@@ -455,7 +445,8 @@ fn a_checksum_has_a_hash_only_on_request_and_from_version_20() {
     expected += Checksum::of(b"b", b"2");
     let hash = expected.hash.to_be_bytes();
     let tikv_checksum = crc64(&[b"a1"]) ^ crc64(&[b"b2"]);
-    for (version, with_hash, hash) in [(20, true, &hash[..]), (20, false, &[]), (19, true, &[])] {
+    for (version, with_hash, hash) in [(19, true, &[][..]), (20, true, &hash[..]), (20, false, &[])]
+    {
         let request = |context| {
             let ranges = vec![KeyRange::default()];
             RequestCmd::RawChecksum(RawChecksumRequest { context, algorithm: 0, ranges, with_hash })

@@ -97,18 +97,13 @@ fn any_traffic_is_reported_once_and_writes_only_by_the_leader() {
 }
 
 #[test]
-fn load_is_reported_once_it_reaches_the_threshold() {
+fn writes_are_reported_once_they_reach_the_threshold() {
     let mut world = World::new(vec![region(1, "", "")]);
     let directory = world.directory();
     world.put(1, "before", "this store led");
     world.lead(1);
     let mut reporter = Reporter::new();
     let first = reporter.report(&directory, NOW).reports.remove(0);
-    assert_eq!(
-        (first.written_keys, first.written_bytes),
-        (0, 0),
-        "writes as a follower do not count"
-    );
     assert_eq!((first.approximate_keys, first.approximate_bytes), (1, 21));
 
     world.put(1, "small", "change");
@@ -117,19 +112,15 @@ fn load_is_reported_once_it_reaches_the_threshold() {
         world.put(1, &format!("large{n}"), &"v".repeat(200_000));
     }
     let second = reporter.report(&directory, NOW).reports.remove(0);
-    assert_eq!(second.written_keys, 11, "writes count since the region's last report");
-    assert!(second.written_bytes > 2_000_000);
     assert_eq!(second.approximate_keys, 12);
 
-    world.local(1).record_read(65_535, 0);
+    world.local(1).record_read(1 << 20, 0);
     assert!(reporter.report(&directory, NOW).reports.is_empty());
-    world.local(1).record_read(1, 0);
-    assert_eq!(reporter.report(&directory, NOW).reports[0].read_keys, 65_536);
     world.put(1, "large0", "v");
     measure::scan(&world.engine, &world.local(1), &SplitOptions::default(), &Default::default())
         .unwrap();
     let shrunk = reporter.report(&directory, NOW).reports.remove(0);
-    assert_eq!((shrunk.approximate_bytes, shrunk.read_keys), (1_800_104, 0));
+    assert_eq!(shrunk.approximate_bytes, 1_800_104);
 }
 
 #[test]

@@ -4,7 +4,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use quorate_engine::{Reader, RocksEngine, WriteBatch};
-use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::kvrpcpb::{self, ScanPage, ScanRequest, ScanResponse};
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::{KeyRange, Term, Tso};
@@ -144,7 +143,7 @@ fn counts_see_every_kind_of_change() {
     assert_eq!(count(&store), (1_000, 0));
 
     let (stamp, range) = (stamp(&store.world.region(1), 0), mvcc::encoded_range(b"k01", b"k02"));
-    store.world.apply(1, delete_versions(stamp, Term(0), range, KNOWN_VERSION).unwrap());
+    store.world.apply(1, delete_versions(stamp, Term(0), range).unwrap());
     assert_eq!(store.count().0, 900);
 
     let files = super::ingest::stage(&store.world, 1, true, &[("k0150", "v"), ("l", "v")]);

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use quorate_consensus::api::SnapshotInstall;
 use quorate_engine::{Cf, Engine, WriteBatch};
-use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::command::Command;
 use quorate_proto::{KeyRange, Region, RegionId, Term, Tso, memcomparable};
 use quorate_store::core::background::split::{SplitOptions, plan_half};
@@ -133,15 +132,14 @@ fn range_delete_removes_either_versions_or_raw_data() {
         world.put(1, "b", "raw");
         let range = encoded_range(b"b", b"c");
         assert_eq!(
-            world.apply(1, delete_versions(stamp, Term(0), range, KNOWN_VERSION).unwrap()).1,
+            world.apply(1, delete_versions(stamp, Term(0), range).unwrap()).1,
             ApplyResponse::Done
         );
         assert_eq!((world.keys().len(), versions(&world)), (1, 2));
-        let all = delete_versions(stamp, Term(0), encoded_range(b"", b""), KNOWN_VERSION).unwrap();
+        let all = delete_versions(stamp, Term(0), encoded_range(b"", b"")).unwrap();
         assert_eq!(world.apply(1, all).1, ApplyResponse::Done);
         assert_eq!((versions(&world), dump(&world.engine, Cf::Value).len()), (0, 0));
-        let empty_delete =
-            delete_versions(stamp, Term(0), encoded_range(b"b", b"b"), KNOWN_VERSION);
+        let empty_delete = delete_versions(stamp, Term(0), encoded_range(b"b", b"b"));
         assert_eq!(empty_delete, Err(CommandError::EmptyRange));
     }
 }
@@ -258,8 +256,6 @@ fn a_key_with_many_versions_is_separated_from_the_keys_after_it() {
     assert!(!world.local(1).size().read().cannot_split());
 }
 
-/// An older release would have treated the write as raw data. The current release rejects unknown
-/// column families.
 #[test]
 fn a_write_to_an_unknown_family_stops_the_store() {
     use prost::Message;

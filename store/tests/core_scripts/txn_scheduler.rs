@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
-use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::kvrpcpb::{
     CheckTxnStatusRequest, GetRequest, Mutation, Op, PessimisticLockRequest,
     PessimisticLockResponse, PessimisticRollbackRequest, PrewriteRequest, PrewriteResponse,
@@ -34,12 +33,7 @@ pub(super) struct Store {
 
 impl Store {
     pub(super) fn new() -> Self {
-        Self::at_version(KNOWN_VERSION)
-    }
-
-    pub(super) fn at_version(cluster_version: u32) -> Self {
         let world = World::new(vec![region(1, "", "")]);
-        world.directory().set_cluster_version(cluster_version);
         world.lead(1);
         world.local(1).view().grant(Instant::from_millis(1_400), Instant::from_millis(1_300));
         let engine = Arc::new(world.engine.clone());

@@ -6,9 +6,7 @@ use quorate_client::{WatchEvent, only, watch::Cursors};
 use quorate_consensus::time::Instant;
 use quorate_engine::Cf;
 use quorate_proto::KeyRange;
-use quorate_proto::limits::{
-    KEPT_HISTORY_SINCE, KNOWN_VERSION, SPARSE_FEEDS_SINCE, THINNED_HISTORY_SINCE,
-};
+use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::kvrpcpb::{KvPair, RawBatchPutRequest, RawPutRequest};
 use quorate_proto::wire::raw::{Cursor, WatchRequest, WatchResponse};
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
@@ -20,13 +18,18 @@ use quorate_store::core::request::{ClientRequest, RequestKind, to_wire};
 use quorate_store::core::state::journal::{watch_log, watched};
 
 use super::merge::{commit_command, prepare};
-use super::world::{World, child, context, dump, region};
+use super::world::{World, child, context, dump, edited, region};
 
 const NOW: u64 = 1_800_000_000_000;
 const KEYS: [&str; 12] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
+/// The cluster versions from which leaders have set each flag of a subscription.
+const KEEPS_HOLES: u32 = 10;
+const KEEPS_HISTORY: u32 = 13;
+const THINS_HISTORY: u32 = 16;
 
 struct Script {
     world: World,
+    /// The cluster version at which the log was written.
     version: u32,
     time_ms: u64,
 }
@@ -38,7 +41,6 @@ impl Script {
 
     fn command(&self, id: u64, request: RequestCmd) -> Bytes {
         self.world.lead(id);
-        self.world.directory().set_cluster_version(self.version);
         let Some((_, Ok(ClientRequest::Write(write)))) = ClientRequest::parse(request) else {
             panic!("expected a write")
         };
@@ -46,7 +48,10 @@ impl Script {
     }
 
     fn write(&mut self, id: u64, request: RequestCmd) {
-        let command = self.command(id, request);
+        self.apply(id, self.command(id, request));
+    }
+
+    fn apply(&mut self, id: u64, command: Bytes) {
         let result = self.world.apply(id, command).1;
         assert!(!matches!(result, ApplyResponse::Refused(_)), "{result:?}");
     }
@@ -54,15 +59,13 @@ impl Script {
     fn watch(&mut self, id: u64, KeyRange { start, end }: KeyRange) {
         let cursor = Some(Cursor { start, end, ..Cursor::default() });
         let context = Some(context(&self.world.region(id)));
-        self.write(
-            id,
-            RequestCmd::Watch(Box::new(WatchRequest {
-                context,
-                cursor,
-                limit_bytes: 0,
-                is_timed: false,
-            })),
-        );
+        let request = WatchRequest { context, cursor, limit_bytes: 0, is_timed: false };
+        let command = edited(self.command(id, RequestCmd::Watch(Box::new(request))), |it| {
+            it.keeps_holes &= self.version >= KEEPS_HOLES;
+            it.keeps_history &= self.version >= KEEPS_HISTORY;
+            it.thins_history &= self.version >= THINS_HISTORY;
+        });
+        self.apply(id, command);
     }
 
     /// Writes the key, and returns true if the change was recorded.
@@ -189,12 +192,12 @@ proptest! {
 }
 
 #[test]
-fn older_cluster_version_records_all_keys_between_watched_ones() {
-    let mut script = Script::new(SPARSE_FEEDS_SINCE - 1);
+fn an_old_subscription_records_all_keys_between_watched_ones() {
+    let mut script = Script::new(KEEPS_HOLES - 1);
     script.watch(1, only("b"));
     script.watch(1, only("d"));
     assert_eq!(["a", "c", "e"].map(|key| script.write_is_recorded(1, key)), [false, true, false]);
-    script.version = SPARSE_FEEDS_SINCE;
+    script.version = KEEPS_HOLES;
     script.watch(1, only("f"));
     assert_eq!(["c", "e", "f"].map(|key| script.write_is_recorded(1, key)), [true, false, true]);
 }
@@ -231,7 +234,7 @@ fn too_many_watched_ranges_are_coalesced_and_expire_with_their_watchers() {
 
 #[test]
 fn changes_are_retained_for_an_hour_through_any_number_of_splits_and_merges() {
-    for (version, replayed) in [(KEPT_HISTORY_SINCE - 1, None), (KEPT_HISTORY_SINCE, Some(301))] {
+    for (version, replayed) in [(KEEPS_HISTORY - 1, None), (KEEPS_HISTORY, Some(301))] {
         let mut script = Script::new(version);
         script.watch(1, KeyRange::default());
         for id in 100..250 {
@@ -257,7 +260,7 @@ fn changes_are_retained_for_an_hour_through_any_number_of_splits_and_merges() {
 
 #[test]
 fn writes_to_another_region_do_not_count_against_the_size_limit() {
-    for (version, replayed) in [(KEPT_HISTORY_SINCE - 1, None), (KEPT_HISTORY_SINCE, Some(66))] {
+    for (version, replayed) in [(KEEPS_HISTORY - 1, None), (KEEPS_HISTORY, Some(66))] {
         let mut script = Script::new(version);
         script.watch(1, KeyRange::default());
         script.put_mebibytes(1, "z", 1);
@@ -274,8 +277,7 @@ fn writes_to_another_region_do_not_count_against_the_size_limit() {
 
 #[test]
 fn busy_keys_do_not_cost_a_quiet_range_its_changes() {
-    for (version, replayed) in [(THINNED_HISTORY_SINCE - 1, None), (THINNED_HISTORY_SINCE, Some(3))]
-    {
+    for (version, replayed) in [(THINS_HISTORY - 1, None), (THINS_HISTORY, Some(3))] {
         let mut script = Script::new(version);
         script.watch(1, KeyRange::default());
         // This key lies among thousands of busy ones, each with fewer bytes than its own.

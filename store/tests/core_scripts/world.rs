@@ -249,3 +249,10 @@ pub(crate) fn stage(engine: &dyn Engine, name: &str, pairs: &BTreeMap<Vec<u8>, V
     }
     stage.finish().unwrap();
 }
+
+/// Changes an encoded command, such as to the form that an earlier release has left in a log.
+pub(super) fn edited(command: Bytes, edit: impl FnOnce(&mut Command)) -> Bytes {
+    let mut command = Command::decode_length_delimited(command).unwrap();
+    edit(&mut command);
+    command.encode_length_delimited_to_vec().into()
+}

@@ -5,6 +5,7 @@
 mod placement;
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_proto::wire::health::HealthCheckRequest;
@@ -12,11 +13,12 @@ use quorate_proto::wire::health::health_client::HealthClient;
 use quorate_proto::wire::kvrpcpb::{Context, RawGetRequest, RawGetResponse, RawPutRequest};
 use quorate_proto::wire::metapb;
 use quorate_proto::wire::placement::order::Step;
-use quorate_proto::wire::placement::{Order, SplitStep};
+use quorate_proto::wire::placement::{ChangeConfigRequest, ConfigEntry, Order, SplitStep};
 use quorate_proto::wire::tikvpb::BatchCommandsRequest;
 use quorate_proto::wire::tikvpb::batch_commands_request::{Request, request};
 use quorate_proto::wire::tikvpb::batch_commands_response::response;
 use quorate_proto::wire::tikvpb::tikv_client::TikvClient;
+use quorate_server::config::ConfigSource;
 use quorate_store::{StoreConfig, StoreError, run};
 use quorate_test_support::http::{HttpPage, get_async};
 use tokio::sync::oneshot;
@@ -26,6 +28,23 @@ use self::placement::FakePlacement;
 
 /// A timeout that no step of these tests should reach.
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Settings that cannot be read or changed at runtime.
+struct FixedSettings;
+
+impl ConfigSource<StoreConfig> for FixedSettings {
+    fn get(&self, _: &[String]) -> Result<Vec<ConfigEntry>, String> {
+        Err("the settings are fixed".to_owned())
+    }
+
+    fn change(
+        &self,
+        _: &ChangeConfigRequest,
+        _: &dyn Fn(&StoreConfig, &str),
+    ) -> Result<Vec<ConfigEntry>, String> {
+        self.get(&[])
+    }
+}
 
 /// A store on a thread of its own.
 struct RunningStore {
@@ -38,9 +57,10 @@ impl RunningStore {
         let (stop, stopped) = oneshot::channel::<()>();
         let (exit_sender, exit_result) = oneshot::channel();
         std::thread::spawn(move || {
-            let result = run(config, async {
+            let shutdown = async {
                 let _ = stopped.await;
-            });
+            };
+            let result = run(config, Arc::new(FixedSettings), Box::new(|_| Box::pin(shutdown)));
             let _ = exit_sender.send(result);
         });
         Self { stop, exit_result }
@@ -162,7 +182,7 @@ async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cl
     let mut health = HealthClient::new(connect(&join.address).await);
     let response = health.check(HealthCheckRequest::default()).await.unwrap().into_inner();
     assert_eq!(response.status, 1, "expected the health status SERVING");
-    // Like an older release, the fake placement lacks the call. A probe can time out.
+    // A probe can time out.
     let ready = async {
         while http(&join.status_address, "/ready").await.status != 200 {
             tokio::time::sleep(Duration::from_millis(50)).await;

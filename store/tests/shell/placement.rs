@@ -11,6 +11,8 @@ use quorate_proto::wire::pdpb;
 use quorate_proto::wire::pdpb::pd_server::{Pd, PdServer};
 use quorate_proto::wire::pdpb::*;
 use quorate_proto::wire::placement::placement_server::{Placement, PlacementServer};
+use quorate_proto::wire::placement::resilience_server::{Resilience, ResilienceServer};
+use quorate_proto::wire::placement::witness_server::{Witness, WitnessServer};
 use quorate_proto::wire::placement::*;
 use tokio::sync::broadcast;
 use tonic::{Request, Response, Status, Streaming};
@@ -66,6 +68,8 @@ impl FakePlacement {
         };
         let server = tonic::transport::Server::builder()
             .add_service(PdServer::new(member.clone()))
+            .add_service(ResilienceServer::new(member.clone()))
+            .add_service(WitnessServer::new(member.clone()))
             .add_service(PlacementServer::new(member))
             .serve_with_incoming(tokio_stream::wrappers::TcpListenerStream::new(listener));
         let server = tokio::spawn(async move { server.await.unwrap() });
@@ -214,6 +218,29 @@ impl Placement for Member {
         _: Request<TransferPlacementLeaderRequest>,
     ) -> RpcResult<TransferPlacementLeaderResponse> {
         Err(unsupported())
+    }
+}
+
+#[tonic::async_trait]
+impl Resilience for Member {
+    async fn measure(&self, _: Request<ResilienceRequest>) -> RpcResult<ResilienceResponse> {
+        Err(unsupported())
+    }
+    async fn build(&self, _: Request<BuildRequest>) -> RpcResult<ProcessBuild> {
+        Err(unsupported())
+    }
+    async fn links(&self, _: Request<LinksRequest>) -> RpcResult<LinksResponse> {
+        Err(unsupported())
+    }
+    async fn readiness(&self, _: Request<ReadinessRequest>) -> RpcResult<ReadinessResponse> {
+        Ok(Response::new(Default::default()))
+    }
+}
+
+#[tonic::async_trait]
+impl Witness for Member {
+    async fn observe(&self, _: Request<ObserveRequest>) -> RpcResult<ObserveResponse> {
+        Ok(Response::new(Default::default()))
     }
 }
 

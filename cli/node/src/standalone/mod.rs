@@ -57,10 +57,11 @@ pub fn store(matches: &ArgMatches) -> CliResult {
     let config = node.clone();
     check_not_a_node(&config.data)?;
     let (failure, failed) = oneshot::channel();
-    let result = quorate_store::run_with(node, source, async move {
+    let shutdown = async move {
         joined::announce(&config);
         protect_until_signal(config.data, protection, failure).await;
-    });
+    };
+    let result = quorate_store::run(node, source, Box::new(|_| Box::pin(shutdown)));
     exit_with(result, failed)
 }
 

@@ -1,6 +1,6 @@
 //! A node's counters and histograms, exported as metrics.
 
-use quorate_server::metrics::{Counter, LatencyHistogram};
+use quorate_server::metrics::{Counter, LatencyHistogram, TimeCounter};
 
 quorate_server::metrics! {
     /// A node's counters since its start.
@@ -13,8 +13,8 @@ quorate_server::metrics! {
             "Raft log write batches.";
         log_syncs: Counter = "quorate_raft_log_syncs_total",
             "Raft log write batches that were fsynced.";
-        log_nanoseconds: Counter = "quorate_raft_log_nanoseconds_total",
-            "Deprecated: use quorate_raft_log_write_seconds_total.";
+        log_write_time: TimeCounter = "quorate_raft_log_write_seconds_total",
+            "Time spent writing the Raft log.";
         fsync: LatencyHistogram = "quorate_raft_fsync_seconds",
             "Time to write and fsync one batch of the Raft log.";
         apply: LatencyHistogram = "quorate_raft_apply_seconds",

@@ -299,7 +299,7 @@ impl<M: StateMachine> Environment<M::Token> for WorkerContext<M> {
             self.engine.write(batch)?;
         }
         let took = clock::now().since(started_at);
-        self.counters.log_nanoseconds.add(took.as_nanos() as u64);
+        self.counters.log_write_time.add(took);
         if sync {
             self.counters.fsync.record(took);
         }

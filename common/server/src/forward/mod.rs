@@ -24,9 +24,7 @@ use futures::future::{BoxFuture, Either};
 use parking_lot::Mutex;
 use quorate_proto::access::{Principal, Requirement};
 use quorate_proto::forwarding::{FORWARD_TO, FORWARDED, PADDING};
-use quorate_proto::reason;
 use quorate_proto::tls::{endpoint, with_causes};
-use quorate_proto::version::{Feature, allows};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::body::Body;
@@ -213,17 +211,6 @@ pub fn take_target(request: &mut Request<Body>, key: &str, own_address: &str) ->
     let target =
         request.headers_mut().remove(key).filter(|it| !it.is_empty() && it != own_address)?;
     Some(String::from_utf8_lossy(target.as_bytes()).into_owned())
-}
-
-/// Checks that the target, whichever release it runs, will authorize the original caller.
-///
-/// # Errors
-/// `FAILED_PRECONDITION` if `cluster_version` does not allow `feature`.
-pub fn require_version(cluster_version: u32, feature: Feature) -> Result<(), Status> {
-    if allows(cluster_version, feature) {
-        return Ok(());
-    }
-    Err(Status::failed_precondition(reason::version_too_low("forwarding needs", feature)))
 }
 
 /// Replaces the caller of a relayed request by the original one.

@@ -80,6 +80,26 @@ impl Metric for Counter {
     }
 }
 
+/// A total time, which is exported in seconds.
+#[derive(Debug, Default)]
+pub struct TimeCounter {
+    nanos: Counter,
+}
+
+impl TimeCounter {
+    /// Adds `duration` to the total.
+    #[inline]
+    pub fn add(&self, duration: Duration) {
+        self.nanos.add(duration.as_nanos() as u64);
+    }
+}
+
+impl Metric for TimeCounter {
+    fn write(&self, page: &mut Exposition, name: &str, help: &str) {
+        page.counter(name, help, self.nanos.get() as f64 / 1e9);
+    }
+}
+
 /// A count that goes up and down.
 #[derive(Debug, Default)]
 pub struct Gauge(AtomicU64);

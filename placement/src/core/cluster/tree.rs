@@ -69,12 +69,6 @@ pub struct RegionStats {
     /// How far `live_bytes` may be from the exact size, or `None` if the leader has yet to measure
     /// it. It is then an earlier leader's, or 0 if the range is new.
     pub unconfirmed_live_bytes: Option<u64>,
-    /// Bytes written since the last report.
-    pub written_bytes: u64,
-    /// Keys written since the last report.
-    pub written_keys: u64,
-    /// Keys read since the last report.
-    pub read_keys: u64,
     /// Its commit index.
     pub commit: LogIndex,
     /// No transaction that started at or before this timestamp has or can acquire a lock here.

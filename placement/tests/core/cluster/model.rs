@@ -267,7 +267,6 @@ pub fn region_status(hosted: &ModelRegion, dead: &BTreeSet<u64>) -> RegionStatus
         stats: RegionStats {
             bytes: hosted.bytes,
             keys: hosted.bytes / 100,
-            written_keys: hosted.write_rate,
             ..RegionStats::default()
         },
         ..status_led_by(&hosted.region, hosted.leader.0, hosted.term)

@@ -6,7 +6,7 @@
 //! - placement has rejected its last report as stale;
 //! - it was measured, or its size has changed by a sixteenth since a report some seconds ago;
 //! - it belongs to a quota, and its size or its live size has changed at all;
-//! - it has served many writes or reads, by which placement of earlier releases balances load;
+//! - it has applied many writes, so that placement knows how far its log reaches;
 //! - a replica that is not in a steady state (a learner, an incoming or outgoing voter, a lagging
 //!   or unreachable peer) has made progress.
 //!
@@ -41,8 +41,6 @@ const SIZE_INTERVAL: Duration = Duration::from_secs(5);
 const WRITTEN_BYTES: u64 = 1024 * 1024;
 /// Keys written that trigger a report.
 const WRITTEN_KEYS: u64 = 4096;
-/// Keys read that trigger a report.
-const READ_KEYS: u64 = 65_536;
 /// A replica that lags by more entries than this, in its log or in applying, is reported as
 /// pending. So is a stalled one.
 const PENDING_LAG: u64 = MAX_BEHIND;
@@ -81,13 +79,12 @@ struct ReportedRegion {
 struct RegionCounters {
     written_bytes: u64,
     written_keys: u64,
-    read_keys: u64,
 }
 
 /// The region-level part of a store report.
 #[derive(Debug, Default, PartialEq)]
 pub struct RegionReports {
-    /// Ordered by region id. `written_*` and `read_keys` count since the region was last reported.
+    /// Ordered by region id.
     pub reports: Vec<RegionReport>,
     /// True if `reports` covers all regions that this store leads.
     pub full: bool,
@@ -215,11 +212,8 @@ fn build_report(
     });
     let leader = *region.peer(local.peer())?;
     let stats = local.stats();
-    let counters = RegionCounters {
-        written_bytes: stats.written_bytes(),
-        written_keys: stats.written_keys(),
-        read_keys: stats.read_keys(),
-    };
+    let counters =
+        RegionCounters { written_bytes: stats.written_bytes(), written_keys: stats.written_keys() };
     let replication = view.replication();
     let frozen = merging.is_some();
     let (size, resolved) = (local.size().read(), local.resolved_ts(region.epoch.version));
@@ -235,16 +229,8 @@ fn build_report(
         collected_ts: local.collected_ts(),
         is_rejected: false,
     };
-    // Traffic from before this store led the region is not leader load.
-    let last = before.as_ref().map_or(counters, |before| before.counters);
-    let delta = RegionCounters {
-        // Saturate, because a recreated replica of the region counts from zero.
-        written_bytes: counters.written_bytes.saturating_sub(last.written_bytes),
-        written_keys: counters.written_keys.saturating_sub(last.written_keys),
-        read_keys: counters.read_keys.saturating_sub(last.read_keys),
-    };
     match before {
-        Some(before) if !is_due && !differs(&before, &current, delta) => {
+        Some(before) if !is_due && !differs(&before, &current) => {
             return Some((before, None));
         }
         Some(_) | None => {}
@@ -261,9 +247,6 @@ fn build_report(
         unconfirmed_bytes: current.size.unconfirmed_bytes(),
         live_bytes: current.size.live.map_or(0, |live| live.bytes),
         unconfirmed_live_bytes: current.size.live.map(|live| live.unconfirmed_bytes),
-        written_bytes: delta.written_bytes,
-        written_keys: delta.written_keys,
-        read_keys: delta.read_keys,
         commit_index,
         last_index: commit_index,
         merging,
@@ -306,7 +289,10 @@ fn add_replication(report: &mut RegionReport, replication: &ReplicationStatus, n
     }
 }
 
-fn differs(before: &ReportedRegion, current: &ReportedRegion, delta: RegionCounters) -> bool {
+fn differs(before: &ReportedRegion, current: &ReportedRegion) -> bool {
+    // Saturate, because a recreated replica of the region counts from zero.
+    let bytes = current.counters.written_bytes.saturating_sub(before.counters.written_bytes);
+    let keys = current.counters.written_keys.saturating_sub(before.counters.written_keys);
     before.is_rejected
         || !Arc::ptr_eq(&before.region, &current.region)
         || replication_changed(before.replication.as_ref(), current.replication.as_ref())
@@ -315,9 +301,8 @@ fn differs(before: &ReportedRegion, current: &ReportedRegion, delta: RegionCount
         || current.frozen
         || (before.resolved_ts, before.collected_ts) != (current.resolved_ts, current.collected_ts)
         || size_changed(before, current)
-        || delta.written_bytes >= WRITTEN_BYTES
-        || delta.written_keys >= WRITTEN_KEYS
-        || delta.read_keys >= READ_KEYS
+        || bytes >= WRITTEN_BYTES
+        || keys >= WRITTEN_KEYS
 }
 
 fn size_changed(before: &ReportedRegion, current: &ReportedRegion) -> bool {

@@ -15,12 +15,13 @@ use prost::Message;
 use quorate_engine::{Cf, Direction, EngineError, Reader, WriteBatch};
 use quorate_proto::limits::{KNOWN_VERSION, MAX_KEY_BYTES};
 use quorate_proto::memcomparable::encoded_len;
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::command::{ApplyState, RegionState, StoreIdent};
 use quorate_proto::{KeyRange, RegionId};
 
 /// Format version of a data directory until [`require_version`] raises it.
 pub const FORMAT: u32 = 1;
+/// The lowest format of a data directory with a [`quarantine`] marker.
+pub(in crate::core) const QUARANTINE_FORMAT: u32 = 11;
 /// The flags byte of a stored value without metadata.
 pub const PLAIN: u8 = 0;
 
@@ -84,9 +85,8 @@ pub fn put_ident(batch: &mut WriteBatch, ident: &StoreIdent) {
     batch.put(Cf::Meta, IDENT, ident.encode_to_vec());
 }
 
-/// Raises the data directory's format to the cluster version, if that allows
-/// [`Feature::RolesAndRestore`]. A store can start without contacting placement, so only the format
-/// stops an older binary from misreading newer commands.
+/// Raises the data directory's format to the cluster version `version`. A store can start without
+/// contacting placement, so only the format stops an older binary from misreading newer commands.
 ///
 /// # Errors
 /// As [`read_ident`].
@@ -95,10 +95,10 @@ pub fn require_version(
     batch: &mut WriteBatch,
     version: u32,
 ) -> Result<(), EngineError> {
-    if allows(version, Feature::RolesAndRestore)
-        && let Some(ident) = read_ident(reader)?
+    if let Some(ident) = read_ident(reader)?
+        && ident.format < version
     {
-        put_ident(batch, &StoreIdent { format: version.max(ident.format), ..ident });
+        put_ident(batch, &StoreIdent { format: version, ..ident });
     }
     Ok(())
 }

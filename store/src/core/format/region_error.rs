@@ -94,11 +94,11 @@ pub enum RegionError {
         /// The region's clock: the time of its last applied command, in milliseconds.
         time_ms: u64,
     },
-    /// The write cannot be deduplicated by its operation id: the cluster version is too low or
-    /// unknown, or this store needs placement's time to check the id's age.
+    /// The write cannot be deduplicated by its operation id: this store needs placement's time to
+    /// check the id's age.
     #[error(
-        "cannot check the operation id, because cluster_version is too low or this store is \
-         waiting for placement's time: send the write without an id"
+        "cannot check the operation id, because this store is waiting for placement's time: send \
+         the write without an id"
     )]
     NoOperationIds,
     /// A resource limit was reached (backpressure).

@@ -444,11 +444,6 @@ impl BlindCommit {
         self.versions() * self.alignment.block()
     }
 
-    /// Returns true if it has a [`WriteCondition::Fence`].
-    pub fn is_fenced(&self) -> bool {
-        self.writes.iter().any(|it| matches!(it.condition, Some(WriteCondition::Fence { .. })))
-    }
-
     /// Returns the number of versions that each key gets.
     fn versions(&self) -> u32 {
         self.writes.first().map_or(0, |write| write.update.values().len() as u32).max(1)

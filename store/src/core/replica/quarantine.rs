@@ -20,7 +20,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_engine::{Cf, Damage, Engine, EngineError, Reader, WriteBatch};
-use quorate_proto::version::Feature;
 use quorate_proto::wire::metapb;
 use quorate_proto::{KeyRange, RangeSet, Region, RegionId, Role};
 
@@ -208,15 +207,6 @@ impl Applier {
         if excise.is_empty() {
             return Ok(Containment { only_replica, unsaved, ..Containment::default() });
         }
-        if only_replica.is_some() {
-            // Raise the data directory's format version: an older binary would serve the part that
-            // stays damaged.
-            keys::require_version(
-                self.engine.as_ref(),
-                &mut batch,
-                Feature::QuarantineMarkers.since(),
-            )?;
-        }
         for (local, region) in &replicas {
             self.mark_quarantined(local, &mut batch)?;
             if self.release(region.id, &region.range, &RangeSet::default())?.is_saved {
@@ -317,8 +307,8 @@ pub(in crate::core) fn has_marker(
     Ok(reader.get(Cf::Meta, &keys::quarantine(region))?.is_some())
 }
 
-/// Adds a quarantine marker to a batch, and raises the data directory's format so that older
-/// binaries refuse to open it.
+/// Adds a quarantine marker to a batch, and raises the data directory's format so that releases
+/// without markers refuse to open it. Only the recovery of an old directory can find it lower.
 pub(in crate::core) fn put_first_marker(
     reader: &dyn Reader,
     batch: &mut WriteBatch,
@@ -327,7 +317,7 @@ pub(in crate::core) fn put_first_marker(
     if !has_marker(reader, region)? {
         put_marker(batch, region);
     }
-    keys::require_version(reader, batch, Feature::QuarantineMarkers.since())
+    keys::require_version(reader, batch, keys::QUARANTINE_FORMAT)
 }
 
 /// Adds a quarantine marker to a batch. The data directory's format must already support markers.

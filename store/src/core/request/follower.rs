@@ -10,8 +10,6 @@
 //!    every commit at or below the timestamp is in the committed log, as a version or as a lock.
 //! 2. It asks for a read index, which therefore covers those entries.
 //! 3. It reads its own engine.
-//!
-//! Earlier releases support both requests, so this requires no minimum cluster version.
 
 use bytes::Bytes;
 use quorate_consensus::time::Instant;

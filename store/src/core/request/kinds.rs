@@ -196,7 +196,7 @@ fn batch_put(req: RawBatchPutRequest) -> Result<ClientRequest, RequestFailure> {
         return invalid("wrong count of expiry times: send none, or one for each pair");
     }
     let mut expiries = req.expires_ms.into_iter();
-    // Older clients set only `ttl`.
+    // Some of TiKV's clients set only `ttl`.
     let ttls = req.ttls.iter().copied().cycle().chain(std::iter::repeat(req.ttl));
     let pairs = req.pairs.into_iter().zip(ttls);
     let pairs = pairs.map(|(KvPair { key, value, .. }, ttl)| RawPair {

@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use quorate_proto::access::{AccessDenial, Permissions, Requirement};
+use quorate_proto::limits::MAX_KEY_BYTES;
 use quorate_proto::wire::kvrpcpb::{SplitRegionRequest, SplitRegionResponse};
 use quorate_proto::wire::{errorpb, metapb};
 use quorate_proto::{Region, memcomparable};
@@ -67,10 +68,9 @@ impl RequestedSplit {
         for key in &keys {
             let length =
                 if is_memcomparable { memcomparable::encoded_len(key.len()) } else { key.len() };
-            let limit = directory.size_limits().key;
-            if length > limit {
+            if length > MAX_KEY_BYTES {
                 return Err(invalid(format!(
-                    "a split key is {length} bytes as a region boundary; the limit is {limit}"
+                    "a split key is {length} bytes as a region boundary; the limit is {MAX_KEY_BYTES}"
                 )));
             }
         }

@@ -4,8 +4,6 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bytes::Bytes;
 use quorate_proto::limits::{self, MAX_BATCH_ITEMS};
-use quorate_proto::reason;
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::command::command::Raw;
 use quorate_proto::wire::command::{Command, Expected, Increment, Write};
 use quorate_proto::wire::kvrpcpb::Context;
@@ -78,7 +76,7 @@ impl WriteRequest {
     ) -> Result<(Bytes, WriteInfo), RequestFailure> {
         let region = directory.admit(&self.context)?;
         region.check_leader()?;
-        self.check_supported(directory.version(), time_ms, region.local.raw().time_ms())?;
+        self.check_time(time_ms, region.local.raw().time_ms())?;
         let is_v2 = self.context.api_version == keyspace::API_V2;
         let stored = is_v2.then(|| keyspace::stored_write(&self.change, &region.region.range));
         let change = stored.as_ref().unwrap_or(&self.change);
@@ -86,14 +84,8 @@ impl WriteRequest {
         // and a TTL counted from an earlier time would expire too soon. An unknown time stays 0,
         // because the region's time may be stale and a timed watch would report it as the write's.
         let time_ms = if time_ms == 0 { 0 } else { time_ms.max(region.local.raw().time_ms()) };
-        let command =
-            change.encode(region.stamp(time_ms), self.operation.as_ref(), directory.version())?;
+        let command = change.encode(region.stamp(time_ms), self.operation.as_ref())?;
         change.check_inside(&region)?;
-        let size_check = command::check_bounds(&command, directory.size_limits());
-        size_check.map_err(|error| match directory.version() {
-            0 => RegionError::Busy("size limits unknown: waiting for the cluster version").into(),
-            _ => RequestFailure::from(error),
-        })?;
         // A client with a wrong clock must not fill the log with values that applying would refuse.
         let is_doomed = |id: &OperationId| {
             id.sequence > 0
@@ -124,62 +116,41 @@ impl WriteRequest {
         Some(WriteIdentity { sequence: id.sequence, digest: hasher.finish() })
     }
 
-    /// Checks that the cluster version allows the write and that this store has an estimate of
-    /// placement's clock (`time_ms` is not 0). Plain puts and deletes need neither.
-    fn check_supported(
-        &self,
-        version: u32,
-        time_ms: u64,
-        region_ms: u64,
-    ) -> Result<(), RequestFailure> {
+    /// Checks that this store has an estimate of placement's clock (`time_ms` is not 0), if the
+    /// write needs one. Plain puts and deletes do not.
+    fn check_time(&self, time_ms: u64, region_ms: u64) -> Result<(), RegionError> {
+        if time_ms > 0 {
+            return Ok(());
+        }
         let has_user_chosen_id = self.operation.as_ref().is_some_and(|id| id.sequence == 0);
-        let is_version_too_low = !allows(version, Feature::RawExtensions);
-        let feature = match self.change {
-            RawWrite::CompareAndDelete(..) => Feature::CompareAndDelete,
-            RawWrite::Subscribe(_, true) => Feature::TimedWatches,
-            RawWrite::Increment { ttl: 1.., .. } => Feature::ExpiringCounters,
-            _ => Feature::RawExtensions,
-        };
+        if has_user_chosen_id || !self.change.is_plain() {
+            return Err(RegionError::Busy(
+                "this store has not received the current time from placement yet",
+            ));
+        }
         // Without placement's time, an operation id's issue time is checked against the time of the
         // region's last applied command (`region_ms`). If that is stale, as in an idle region, a
         // valid id would appear to be from the future.
-        let cannot_check_age =
-            |id: &OperationId| time_ms == 0 && id.issued_ms > region_ms + MAX_CLOCK_SKEW_MS;
-        let refuses_id =
-            self.operation.as_ref().is_some_and(|id| is_version_too_low || cannot_check_age(id));
-        match self.change.required_feature().or(has_user_chosen_id.then_some("a named operation")) {
-            Some(_) if time_ms == 0 => Err(RegionError::Busy(
-                "this store has not received the current time from placement yet",
-            )
-            .into()),
-            Some(_) if version == 0 => {
-                Err(RegionError::Busy("this store has not received the cluster version yet").into())
-            }
+        if self.operation.as_ref().is_some_and(|id| id.issued_ms > region_ms + MAX_CLOCK_SKEW_MS) {
             // Return a retryable error. `Invalid` would tell the client that the write had no
             // effect, but another store may have applied an earlier attempt.
-            _ if refuses_id => Err(RegionError::NoOperationIds.into()),
-            Some(what) if !allows(version, feature) => Err(RequestFailure::Invalid(
-                reason::version_too_low(&format!("{what} needs"), feature),
-            )),
-            Some(_) | None => Ok(()),
+            return Err(RegionError::NoOperationIds);
         }
+        Ok(())
     }
 }
 
 impl RawWrite {
-    /// Returns the feature that this write needs beyond plain puts and deletes, if any.
-    fn required_feature(&self) -> Option<&'static str> {
+    /// Returns true for unconditional deletes, and for unconditional puts without a TTL.
+    fn is_plain(&self) -> bool {
         match self {
-            Self::Put(pair) => (pair.ttl != 0).then_some("a time to live"),
-            Self::BatchPut(pairs) => {
-                pairs.iter().any(|pair| pair.ttl != 0).then_some("a time to live")
-            }
-            Self::Delete(_) | Self::BatchDelete(_) | Self::DeleteRange(..) => None,
-            Self::CompareAndSwap(..) => Some("compare-and-swap"),
-            Self::CompareAndDelete(..) => Some("compare-and-delete"),
-            Self::Increment { ttl: 0, .. } => Some("an increment"),
-            Self::Increment { .. } => Some("an increment with a time to live"),
-            Self::Subscribe(..) => Some("a watch"),
+            Self::Put(pair) => pair.ttl == 0,
+            Self::BatchPut(pairs) => pairs.iter().all(|pair| pair.ttl == 0),
+            Self::Delete(_) | Self::BatchDelete(_) | Self::DeleteRange(..) => true,
+            Self::CompareAndSwap(..)
+            | Self::CompareAndDelete(..)
+            | Self::Increment { .. }
+            | Self::Subscribe(..) => false,
         }
     }
 
@@ -223,17 +194,12 @@ impl RawWrite {
         }
     }
 
-    fn encode(
-        &self,
-        stamp: Stamp,
-        operation: Option<&OperationId>,
-        version: u32,
-    ) -> Result<Bytes, CommandError> {
+    fn encode(&self, stamp: Stamp, operation: Option<&OperationId>) -> Result<Bytes, CommandError> {
         let empty = || Command { operation: operation.cloned(), ..command::stamped(stamp) };
         let delete =
             |keys: &[Bytes]| command::encode_writes(stamp, operation, keys, |key| (key, None));
         let put = |pairs: &[RawPair], raw: Option<Raw>| {
-            if self.required_feature().is_none() {
+            if self.is_plain() {
                 return command::encode_writes(stamp, operation, pairs, |it| {
                     (&it.key, Some(&it.value))
                 });
@@ -274,11 +240,10 @@ impl RawWrite {
                 let raw = Some(Raw::Subscribe(cursor.clone()));
                 command::encode(Command {
                     raw,
-                    // If set, changes to keys between the watched ranges are not recorded.
-                    keeps_holes: allows(version, Feature::SparseWatches),
+                    keeps_holes: true,
                     records_times: *is_timed,
-                    keeps_history: allows(version, Feature::KeptHistory),
-                    thins_history: allows(version, Feature::ThinnedHistory),
+                    keeps_history: true,
+                    thins_history: true,
                     ..empty()
                 })
             }

@@ -6,15 +6,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
-use quorate_proto::version::Feature;
 use quorate_proto::wire::placement::{JoinResponse, QuotaList, StoreOrders};
 use quorate_proto::wire::recovery::StoreSurvey;
 use quorate_proto::wire::{metapb, pdpb};
-use quorate_proto::{NodeId, RangeSet, RegionId};
+use quorate_proto::{NodeId, RangeSet};
 
 use super::directory::RegionDirectory;
 use crate::core::format::keys;
@@ -45,8 +43,8 @@ pub struct ClusterCache {
     required_version: AtomicU32,
     /// Serializes changes of the data directory's format.
     format_lock: Mutex<()>,
-    /// The disputes in the last persisted response.
-    disputes: Mutex<Option<ListedDisputes>>,
+    /// The disputed keys in the last persisted response.
+    disputes: Mutex<Option<RangeSet>>,
     id_floor: AtomicU64,
     time_ceiling_ms: AtomicU64,
     /// Serializes changes of the store list, so that a stale list cannot undo [`Self::fence`].
@@ -61,29 +59,9 @@ pub struct ClusterUpdate {
     version: u32,
     /// Placement's time, if it is so far ahead that it must be persisted.
     ahead_ms: Option<u64>,
-    /// Set if they have changed.
-    disputes: Option<ListedDisputes>,
+    /// The disputed keys, if they have changed.
+    disputes: Option<RangeSet>,
     quotas: Option<QuotaList>,
-}
-
-/// The disputes that placement lists. Its releases before 0.1.7 list no bounds.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct ListedDisputes {
-    regions: Vec<u64>,
-    bounds: Vec<Bytes>,
-}
-
-impl ListedDisputes {
-    fn record(&self, directory: &RegionDirectory) {
-        let lacks_bounds = self.bounds.is_empty() && !self.regions.is_empty();
-        let local_keys =
-            |id: &u64| Some(directory.get(RegionId(*id))?.state().region()?.range.clone());
-        let keys = match lacks_bounds {
-            true => self.regions.iter().filter_map(local_keys).collect(),
-            false => RangeSet::from_bounds(&self.bounds),
-        };
-        directory.disputes().record(keys, lacks_bounds);
-    }
 }
 
 impl ClusterCache {
@@ -110,9 +88,7 @@ impl ClusterCache {
         let version = engine.get(Cf::Meta, VERSION)?;
         let version = version.and_then(|bytes| bytes.as_ref().try_into().ok());
         let version = version.map_or(0, u32::from_be_bytes);
-        // A quarantine raises the format whatever the cluster version is.
         let format = keys::read_ident(engine.as_ref())?.map(|ident| ident.format);
-        let format = format.filter(|format| *format > Feature::QuarantineMarkers.since());
         let number = |key| {
             let bytes = engine.get(Cf::Meta, key)?.and_then(|bytes| bytes.as_ref().try_into().ok());
             Ok::<_, EngineError>(AtomicU64::new(bytes.map_or(0, u64::from_be_bytes)))
@@ -156,10 +132,7 @@ impl ClusterCache {
         let persist_above_ms =
             self.time_ceiling_ms.load(Ordering::Relaxed).max(wall_ms + CLOCK_MARGIN_MS);
         // Orders without a time are pushed between reports, and list no disputes.
-        let disputes = (orders.time_ms > 0).then(|| ListedDisputes {
-            regions: orders.disputed_region_ids.clone(),
-            bounds: std::mem::take(&mut orders.disputed_bounds),
-        });
+        let disputes = (orders.time_ms > 0).then(|| RangeSet::from_bounds(&orders.disputed_bounds));
         let pending_update = ClusterUpdate {
             disputes: disputes.filter(|listed| self.disputes.lock().as_ref() != Some(listed)),
             stores: std::mem::take(&mut orders.stores),
@@ -188,7 +161,7 @@ impl ClusterCache {
         directory: &RegionDirectory,
     ) -> Result<(), EngineError> {
         if let Some(listed) = pending_update.disputes {
-            listed.record(directory);
+            directory.disputes().record(listed.clone());
             directory.disputes().persist(self.engine.as_ref())?;
             *self.disputes.lock() = Some(listed);
         }

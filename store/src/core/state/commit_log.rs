@@ -133,7 +133,8 @@ pub(in crate::core) fn read(
 }
 
 /// Covers the next `max_bytes` of existing commit records with an unlisted range. Returns true if
-/// more remain. Call it only once no release without this log can open the data directory.
+/// more remain. Call it only in a serving store: its directory's format keeps out the releases
+/// without this log, so no commit can go unlisted later.
 pub(in crate::core) fn survey(engine: &dyn Engine, max_bytes: usize) -> Result<bool, EngineError> {
     let marker = last_key_at(u64::MAX);
     let undated = engine.first_keys(Cf::Meta, &key_at(u64::MAX), END, usize::MAX);

@@ -24,8 +24,8 @@ const KEY: &[u8] = b"disputes";
 pub enum Standing {
     /// Nothing says that they are.
     Undisputed,
-    /// The store cannot tell: its previous release did not record disputes, or placement's release
-    /// names only regions.
+    /// The store cannot tell: its directory is from a release that did not record disputed keys,
+    /// and placement has not listed them since.
     Unknown,
     /// At least one of them is.
     Disputed,
@@ -94,11 +94,11 @@ impl Disputes {
     }
 
     /// Replaces the keys that placement lists.
-    pub fn record(&self, keys: RangeSet, is_incomplete: bool) {
+    pub fn record(&self, keys: RangeSet) {
         let mut known = self.known.write();
         known.observed = known.observed.without(&keys);
         known.recorded = keys;
-        known.is_incomplete = is_incomplete;
+        known.is_incomplete = false;
     }
 
     /// Keeps the keys of a removed replica disputed until [`Self::on_saved`].

@@ -6,7 +6,8 @@
 //! state, and no feed advances in its range. The leader then *closes* the gap with a fresh end
 //! timestamp, which is therefore above the position of every feed that has missed the change.
 //!
-//! From `Feature::KeptHistory` on, gaps are *exact*: they cover no key outside the changed ranges.
+//! Gaps are *exact*: they cover no key outside the changed ranges. Those of old log entries, which
+//! lack `keeps_history`, may be wider, and so may all others until a command has set that flag.
 
 use bytes::Bytes;
 use prost::Message;

@@ -21,7 +21,7 @@ pub(crate) struct DynamicSettings {
     node: Arc<Node<RequestToken>>,
     handler: Arc<RequestHandler>,
     split: watch::Sender<SplitConfig>,
-    source: Option<Arc<dyn ConfigSource<StoreConfig>>>,
+    source: Arc<dyn ConfigSource<StoreConfig>>,
 }
 
 impl DynamicSettings {
@@ -31,7 +31,7 @@ impl DynamicSettings {
         driver: &AgentDriver,
         engine: &RocksEngine,
         config: &StoreConfig,
-        source: Option<Arc<dyn ConfigSource<StoreConfig>>>,
+        source: Arc<dyn ConfigSource<StoreConfig>>,
     ) -> (Arc<Self>, watch::Receiver<SplitConfig>) {
         let (cluster_id, node_id) = (driver.identity.cluster_id, driver.identity.store.0);
         let id = ProcessId { cluster_id, node_id, placement: false };
@@ -43,7 +43,7 @@ impl DynamicSettings {
     }
 
     fn apply_slow_request_threshold(&self) {
-        let millis = self.source.as_ref().and_then(|source| source.slow_request_ms());
+        let millis = self.source.slow_request_ms();
         self.handler.slow_log.set_threshold_ms(millis.unwrap_or(DEFAULT_SLOW_REQUEST_MS));
     }
 }

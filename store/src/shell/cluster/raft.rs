@@ -79,12 +79,6 @@ impl Raft for Node<RequestToken> {
 /// Writes the Raft node's metrics to `page`.
 pub(crate) fn write_metrics(node: &Node<RequestToken>, page: &mut Exposition) {
     node.counters().write(page);
-    let seconds = node.counters().log_nanoseconds.get() as f64 / 1e9;
-    page.counter(
-        "quorate_raft_log_write_seconds_total",
-        "Time spent writing the Raft log.",
-        seconds,
-    );
     let (groups, awake) = node.group_counts();
     page.gauge("quorate_raft_groups", "Raft groups on this store.", groups);
     page.gauge("quorate_raft_groups_awake", "Raft groups that are not quiescent.", awake);

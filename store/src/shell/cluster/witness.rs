@@ -2,9 +2,9 @@
 //! placement members. They can then refuse an older copy of its data directory, even if no store
 //! that saw the writes missing from that copy is running.
 //!
-//! Every member is called directly and keeps its own records. A member that is down, or runs a
-//! release without this service, cannot check the directory, and the store proceeds without it.
-//! The calls also test the link to each member, for `quorate status`.
+//! Every member is called directly and keeps its own records. A member that is down cannot check the
+//! directory, and the store proceeds without it. The calls
+//! also test the link to each member, for `quorate status`.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -174,8 +174,7 @@ async fn report_to(
         };
         let result = member.observe(addresses, ObserveRequest { padding, ..request.clone() }).await;
         successes = if result.is_ok() { successes + 1 } else { 0 };
-        // A member of an early release lacks the call, but is reachable.
-        if result.as_ref().err().is_none_or(|status| status.code() == Code::Unimplemented) {
+        if result.is_ok() {
             addresses.unreachable_members.lock().remove(&member.address);
         } else {
             addresses.unreachable_members.lock().insert(member.address.clone());

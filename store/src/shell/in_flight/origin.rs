@@ -12,10 +12,6 @@ use tonic::codegen::http::{HeaderMap, header};
 use crate::core::request::Sender;
 use crate::core::request::write_queue::WriteInfo;
 
-/// The timeout of a write from an SDK up to 0.1.5, which states none. Such an SDK resends after two
-/// seconds for each started MiB, and gives up without notice, so it must have its response before.
-const OLDER_SDK_TIMEOUT: Duration = Duration::from_millis(1_950);
-
 /// The client of one call or batched stream.
 #[derive(Debug)]
 pub(crate) struct CallOrigin {
@@ -47,8 +43,6 @@ impl CallOrigin {
 
     /// Returns how long the client waits for a write.
     pub(crate) fn timeout(&self, write: &WriteInfo) -> Option<Duration> {
-        let assumed = OLDER_SDK_TIMEOUT * (1 + (write.bytes >> 20) as u32);
-        let own = write.timeout().or(self.is_sdk.then_some(assumed));
-        own.into_iter().chain(self.grpc_timeout).min()
+        write.timeout().into_iter().chain(self.grpc_timeout).min()
     }
 }

@@ -65,8 +65,6 @@ quorate_server::metrics! {
             "Small reads moved off the network thread, mostly because of cache misses.";
         disk_probes: Counter = "quorate_store_disk_probes_total",
             "Completed fsyncs of the disk probe.";
-        disk_probe_nanoseconds: Counter = "quorate_store_disk_probe_nanoseconds_total",
-            "Deprecated: use quorate_store_disk_probe_seconds.";
         disk_probe: LatencyHistogram = "quorate_store_disk_probe_seconds",
             "Time that the disk took for one fsync of the disk probe.";
         replication: LatencyHistogram = "quorate_raft_replication_seconds",

@@ -11,7 +11,6 @@ use quorate_server::status::StatusPages;
 
 /// A link to a store that has bound its addresses and locked its data directory.
 #[derive(Clone)]
-#[non_exhaustive]
 pub struct StoreLink {
     /// The store's certificates and its copy of the roles.
     pub security: Arc<Security>,

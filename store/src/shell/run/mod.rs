@@ -78,69 +78,18 @@ const MAX_HEADER_BYTES: u32 = 16 << 10;
 /// The shutdown signal. Boxed, so that this module is not monomorphized for each caller.
 type Shutdown = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Runs a store until `shutdown` is ready, then stops it gracefully.
+/// Runs a store until it is told to stop, then stops it gracefully. Blocks, and creates its own
+/// runtime. `source` has the settings that can be changed at runtime.
 ///
-/// Blocks, and creates its own runtime. `shutdown` is polled in that runtime, starting once the
-/// store has bound its addresses and locked its data directory.
+/// Calls `on_open` once the store has bound its addresses and locked its data directory. The future
+/// that it returns is polled in that runtime, and the store stops when it is ready.
 ///
 /// # Errors
 /// Returns the reason why the store could not start or had to stop; the message says what to do.
 /// The process should exit with status 1.
 pub fn run(
     config: StoreConfig,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> Result<(), StoreError> {
-    start(config, None, Box::new(|_| Box::pin(shutdown)))
-}
-
-/// Works like [`run()`], with a `source` of settings that can be changed at runtime.
-///
-/// # Errors
-/// The same as for [`run()`].
-pub fn run_with(
-    config: StoreConfig,
     source: Arc<dyn ConfigSource<StoreConfig>>,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> Result<(), StoreError> {
-    run_linked(config, source, |_| Box::pin(shutdown))
-}
-
-/// Works like [`run_with`], for a store that shares its process. Calls `on_open` once the store has
-/// locked its data directory, and stops when the future that it returns is ready.
-///
-/// # Errors
-/// The same as for [`run()`].
-pub fn run_linked(
-    config: StoreConfig,
-    source: Arc<dyn ConfigSource<StoreConfig>>,
-    on_open: impl FnOnce(StoreLink) -> Shutdown,
-) -> Result<(), StoreError> {
-    start(config, Some(source), Box::new(on_open))
-}
-
-/// Builds the network runtime.
-fn runtime(config: &StoreConfig) -> Result<Runtime, StoreError> {
-    let mut builder = match config.effective_network_threads() {
-        1 => Builder::new_current_thread(),
-        threads => {
-            let mut builder = Builder::new_multi_thread();
-            builder.worker_threads(threads);
-            builder
-        }
-    };
-    builder
-        .thread_name("network")
-        .enable_all()
-        // Threads for reads, for change feeds and for watches, plus two for split checks and small
-        // metadata writes. A thread exists only while it is in use.
-        .max_blocking_threads(Readers::threads(&config.limits) + 2 * background_tasks() + 2)
-        .build()
-        .map_err(|error| StoreError::System { what: "start the network threads", error })
-}
-
-fn start(
-    config: StoreConfig,
-    source: Option<Arc<dyn ConfigSource<StoreConfig>>>,
     on_open: Box<dyn FnOnce(StoreLink) -> Shutdown + '_>,
 ) -> Result<(), StoreError> {
     config.check().map_err(StoreError::Config)?;
@@ -214,10 +163,30 @@ fn start(
     result
 }
 
+/// Builds the network runtime.
+fn runtime(config: &StoreConfig) -> Result<Runtime, StoreError> {
+    let mut builder = match config.effective_network_threads() {
+        1 => Builder::new_current_thread(),
+        threads => {
+            let mut builder = Builder::new_multi_thread();
+            builder.worker_threads(threads);
+            builder
+        }
+    };
+    builder
+        .thread_name("network")
+        .enable_all()
+        // Threads for reads, for change feeds and for watches, plus two for split checks and small
+        // metadata writes. A thread exists only while it is in use.
+        .max_blocking_threads(Readers::threads(&config.limits) + 2 * background_tasks() + 2)
+        .build()
+        .map_err(|error| StoreError::System { what: "start the network threads", error })
+}
+
 /// A store that has opened its data directory and bound its addresses.
 struct Store {
     config: StoreConfig,
-    source: Option<Arc<dyn ConfigSource<StoreConfig>>>,
+    source: Arc<dyn ConfigSource<StoreConfig>>,
     rocks: RocksEngine,
     engine: Arc<dyn Engine>,
     identity: StoreIdentity,
@@ -514,7 +483,7 @@ impl Store {
             ))))
             .add_service(Delivery(tikv))
             .add_service(ConfigService::server(
-                self.source.clone(),
+                Some(self.source.clone()),
                 running.dynamic_settings.clone(),
             ))
             .add_service(health.server())

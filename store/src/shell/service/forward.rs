@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use quorate_proto::forwarding::FORWARD_TO;
-use quorate_proto::version::Feature;
 use quorate_server::forward::{
-    ForwardingPolicy, TIKV_FORWARDED_HOST, Upstream, Upstreams, require_version, take_target,
+    ForwardingPolicy, TIKV_FORWARDED_HOST, Upstream, Upstreams, take_target,
 };
 use quorate_server::identity::check_recipient;
 use quorate_server::listen::Caller;
@@ -54,14 +53,11 @@ impl ForwardingPolicy for StoreForwarding {
         // TiKV relays only this service, so its clients' health checks are served here.
         let tikv_target = take_target(request, TIKV_FORWARDED_HOST, &self.own_address)
             .filter(|_| request.uri().path().starts_with("/tikvpb.Tikv/"));
-        let (target, feature) =
-            match (take_target(request, FORWARD_TO, &self.own_address), tikv_target) {
-                (Some(target), _) => (target, Feature::Relays),
-                (None, Some(target)) => (target, Feature::TikvForwarding),
-                (None, None) => return self.check_recipient(request).map(|()| None),
-            };
+        let own_target = take_target(request, FORWARD_TO, &self.own_address);
+        let Some(target) = own_target.or(tikv_target) else {
+            return self.check_recipient(request).map(|()| None);
+        };
         let cluster = &self.addresses.cluster;
-        require_version(cluster.version(), feature)?;
         let store = cluster.store_at(&target).and_then(|node| Some((node, cluster.address(node)?)));
         let Some((node, address)) = store else {
             return Err(Status::failed_precondition(format!(

@@ -4,7 +4,7 @@ use futures::{SinkExt, StreamExt};
 use quorate_consensus::api::RaftRefusal;
 use quorate_consensus::members::MembersRefusal;
 use quorate_consensus::view::LostQuorum;
-use quorate_proto::limits::{LARGE_SINCE, MAX_KEY_BYTES, MAX_VALUE_BYTES, SizeLimits};
+use quorate_proto::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use quorate_proto::wire::kvrpcpb::*;
 use quorate_proto::wire::tikvpb::batch_commands_request::Request;
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
@@ -223,20 +223,6 @@ async fn invalid_requests_get_an_error_message() {
     let stray = RawPutRequest { key: "a".into(), ..Default::default() };
     let response = ask!(store, RawPut(stray));
     assert_eq!(response.region_error.unwrap().store_not_match.unwrap().actual_store_id, 1);
-}
-
-#[tokio::test]
-async fn large_write_is_retryable_until_the_cluster_version_is_known() {
-    let store = TestStore::new(StoreLimitsConfig::default());
-    let large = || put("a", vec![0; SizeLimits::FORMER.value + 1]);
-    store.directory.set_cluster_version(0);
-    let response = ask!(store, RawPut = large());
-    assert!(response.region_error.unwrap().server_is_busy.is_some() && response.error.is_empty());
-    store.directory.set_cluster_version(LARGE_SINCE - 1);
-    let response = ask!(store, RawPut = large());
-    assert!(response.region_error.is_none() && response.error.contains("cluster_version"));
-    store.directory.set_cluster_version(LARGE_SINCE);
-    assert_eq!(ask!(store, RawPut = large()), RawPutResponse::default());
 }
 
 #[tokio::test]

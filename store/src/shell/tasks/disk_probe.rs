@@ -16,7 +16,6 @@ use parking_lot::Mutex;
 use quorate_consensus::shell::clock;
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::DiskLoad;
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::placement::DiskLatencyReport;
 use tokio::time::MissedTickBehavior;
 
@@ -64,9 +63,6 @@ pub(crate) fn start(driver: &AgentDriver) -> Result<(), StoreError> {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            if !allows(placement.addresses.cluster.version(), Feature::SlowStores) {
-                continue;
-            }
             let client = placement.client().await;
             let report = DiskLatencyReport { cluster_id, store_id, ..measurements.lock().take() };
             if let Err(error) = client.report_disk_latency(report).await {
@@ -119,7 +115,6 @@ fn probe_loop(
             readers.on_fsync(latency);
             metrics.disk_probes.add(1);
             metrics.disk_probe.record(latency);
-            metrics.disk_probe_nanoseconds.add(latency.as_nanos() as u64);
             if measurements.completed.len() == MAX_MEASUREMENTS {
                 measurements.completed.remove(0);
             }

@@ -1,7 +1,6 @@
 //! Tests that a range deletion ends no continuous backup, and no feed of other keys.
 
 use prost::Message as _;
-use quorate_proto::limits::KEPT_HISTORY_SINCE;
 use quorate_proto::wire::command::Command;
 use quorate_proto::wire::command::command::Raw;
 use quorate_proto::wire::kvrpcpb::DeleteRangeRequest;
@@ -124,8 +123,7 @@ fn splits_and_merges_neither_widen_nor_multiply_gaps() {
     for number in (1..200).filter(|number| *number != 50) {
         let range = mvcc::encoded_range(key(number).as_bytes(), key(number + 1).as_bytes());
         let stamp = stamp(&world.region(1), 0);
-        world
-            .apply(1, command::delete_versions(stamp, Term(6), range, KEPT_HISTORY_SINCE).unwrap());
+        world.apply(1, command::delete_versions(stamp, Term(6), range).unwrap());
         apply(&mut world, 1, Command { close_gaps_ts: number, ..Command::default() });
         world.split(1, vec![child(100 + number, &format!("{number:03}x"))]);
         assert_eq!(stored_gaps(&world, 1).len(), 1);

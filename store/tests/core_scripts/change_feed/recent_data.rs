@@ -6,7 +6,6 @@ use quorate_client::change_feed::{FeedEvent, FeedMerger, FeedOptions};
 use quorate_consensus::api::SnapshotInstall;
 use quorate_consensus::time::Instant;
 use quorate_engine::{Cf, Engine as _, WriteBatch};
-use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::change_feed::read_response::Result as ReadResult;
 use quorate_proto::{KeyRange, RegionId, Term, Tso, memcomparable};
 use quorate_store::core::ApplyResponse;
@@ -50,7 +49,6 @@ fn commit(world: &mut World<impl Disk>, commit_ts: u64, step: usize) {
 }
 
 fn feeds(world: &World<impl Disk>) -> ChangeFeeds {
-    world.directory().set_cluster_version(KNOWN_VERSION);
     ChangeFeeds::new(world.directory(), Arc::new(world.engine.clone()), LIMITS)
 }
 
@@ -145,11 +143,7 @@ fn a_snapshot_is_scanned_only_for_the_commits_in_it<D: Disk>() {
 
 fn the_data_of_an_older_release_is_surveyed_once<D: Disk>() {
     let mut world = World::<D>::on_disk(vec![region(1, "", "")]);
-    let early = feeds(&world);
-    world.directory().set_cluster_version(14);
-    assert_eq!(early.maintain_commit_log(u64::MAX), Ok(false));
-    drop(early);
-    // After a downgrade, the older release lists none of its commits.
+    // The older release has listed none of its commits.
     world.engine.write(records(10, 1)).unwrap();
     world.engine.write(records(20, 999)).unwrap();
     assert_eq!(feeds(&world).maintain_commit_log(u64::MAX), Ok(true));

@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_proto::generation::MAX_RAISED;
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::metapb::RegionEpoch;
 use quorate_proto::wire::placement::order::Step;
 use quorate_proto::wire::placement::{self as wire, DestroyPeerStep};
@@ -173,9 +172,6 @@ impl Agent {
             Step::RaiseEpoch(step) => {
                 let to = step.to.map(Epoch::from).filter(|to| is_valid_raise(epoch, *to));
                 let to = to.ok_or_else(|| refused(format!("the new epoch of {id} is invalid")))?;
-                if !allows(self.directory.version(), Feature::RaisedEpochs) {
-                    return Err(stale("cannot raise its epoch at this cluster version"));
-                }
                 // A raised target could neither commit a pending merge nor prove that it has not,
                 // so finish the merge first. Placement then repeats the order.
                 match merge::commit_pending(&self.directory, &region, time_ms) {

@@ -295,7 +295,7 @@ impl Agent {
                 regions: reports,
                 full,
                 sequence,
-                // Add 1, because 0 identifies an older release that does not set this field.
+                // Placement subtracts the 1 again, in 0.1.8 too.
                 answered: self.reports.acknowledged + 1,
                 stopping: self.reports.stopping,
                 refusals: std::mem::take(&mut self.reports.refusals),

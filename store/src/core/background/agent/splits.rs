@@ -19,7 +19,6 @@ use super::sizes::SizeScans;
 use super::{Agent, AgentEffect, AgentEvent, ExpirySweep};
 use crate::core::background::measure;
 use crate::core::background::split::{self, SplitOptions};
-use crate::core::format::command;
 use crate::core::state::directory::{AdmittedRegion, LocalRegion, Visitor};
 
 /// Maximum number of queued split orders.
@@ -228,11 +227,7 @@ impl Agent {
         let (keys, time_ms) = (std::mem::take(&mut split.keys), self.time.at(now));
         let parts = keys.len() + 1;
         let command = ids.and_then(|ids| {
-            let command = split::command(&split.admitted, keys, ids, time_ms)
-                .map_err(|error| error.to_string())?;
-            command::check_bounds(&command, self.directory.size_limits())
-                .map_err(|error| error.to_string())?;
-            Ok(command)
+            split::command(&split.admitted, keys, ids, time_ms).map_err(|error| error.to_string())
         });
         match command {
             Ok(command) => {

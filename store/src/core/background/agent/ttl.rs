@@ -14,7 +14,6 @@ use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_engine::{Cf, EngineError, Reader};
 use quorate_proto::RegionId;
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::command::command::Raw;
 use quorate_proto::wire::command::{Command, Expire};
 
@@ -172,11 +171,11 @@ impl Agent {
         now: Instant,
     ) {
         let (region, stamp) = (admitted.region.id, admitted.stamp(time_ms));
-        let (renews, version) = (matches!(raw, Some(Raw::RenewFeed(_))), self.directory.version());
+        let renews = matches!(raw, Some(Raw::RenewFeed(_)));
         let command = command::encode(Command {
             raw,
-            keeps_history: renews && allows(version, Feature::KeptHistory),
-            thins_history: renews && allows(version, Feature::ThinnedHistory),
+            keeps_history: renews,
+            thins_history: renews,
             ..command::stamped(stamp)
         });
         let command = command.expect("the keys of one step fit into a command");

@@ -21,7 +21,6 @@ use parking_lot::Mutex;
 use quorate_budgets::Budget;
 use quorate_consensus::time::Instant;
 use quorate_engine::{Engine, EngineError};
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::change_feed::Position;
 use quorate_proto::{KeyRange, RegionId, StoreId};
 
@@ -111,12 +110,7 @@ impl ChangeFeeds {
         let safe_point =
             || self.directory.all().iter().map(|it| it.safe_point().0).max().unwrap_or(0);
         commit_log::truncate(&*self.engine, safe_point, max_bytes)?;
-        match self.directory.version() {
-            version if allows(version, Feature::CommitLog) => {
-                commit_log::survey(&*self.engine, self.scan_bytes)
-            }
-            version => Ok(version == 0),
-        }
+        commit_log::survey(&*self.engine, self.scan_bytes)
     }
 
     /// Drops the indexes of feeds that have stopped reading. Call it every few seconds.

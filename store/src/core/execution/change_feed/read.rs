@@ -15,12 +15,11 @@ use prost::Message as _;
 use quorate_consensus::time::Instant;
 use quorate_engine::{EngineError, NonBlocking};
 use quorate_proto::limits::{MAX_FEED_LOCKS, MAX_FEED_PAGE_BYTES, check_bound};
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::change_feed::read_response::Result as ReadResult;
 use quorate_proto::wire::change_feed::{Page, Position, ReadRequest, Retry, page, read_request};
 use quorate_proto::wire::kvrpcpb::Context;
 use quorate_proto::wire::metapb;
-use quorate_proto::{KeyRange, RegionId, Tso, reason};
+use quorate_proto::{KeyRange, RegionId, Tso};
 
 use super::{ChangeFeeds, closing_task};
 use crate::core::execution::read::ReadMode;
@@ -200,21 +199,6 @@ impl ChangeFeeds {
 
     fn check(&self, request: &ReadRequest, from: &Position) -> Result<(), ReadResult> {
         let invalid = |reason: String| Err(ReadResult::Invalid(reason));
-        match self.directory.version() {
-            0 => {
-                return Err(reroute(
-                    request,
-                    "this store has not received the cluster version yet",
-                ));
-            }
-            version if allows(version, Feature::ChangeFeed) => {}
-            _ => {
-                return invalid(reason::version_too_low(
-                    "the change feed needs",
-                    Feature::ChangeFeed,
-                ));
-            }
-        }
         self.directory.check_cluster(request.cluster_id).map_err(ReadResult::Invalid)?;
         if request.pushed.len().max(request.skipped.len()) > MAX_FEED_LOCKS {
             return invalid(format!(

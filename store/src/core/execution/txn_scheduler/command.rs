@@ -171,17 +171,6 @@ impl TxnCommand {
         )
     }
 
-    /// Returns true for a one-phase commit that needs an aligned timestamp.
-    pub(super) fn is_aligned(&self) -> bool {
-        matches!(self, TxnCommand::Prewrite(it) if it.alignment.is_required())
-            || matches!(self, TxnCommand::Blind(it) if it.own().alignment.is_required())
-    }
-
-    /// Returns true for an atomic write with a fence.
-    pub(super) fn is_fenced(&self) -> bool {
-        matches!(self, TxnCommand::Blind(it) if it.own().is_fenced())
-    }
-
     /// Returns the approximate memory use in bytes.
     pub(super) fn bytes(&self) -> usize {
         let mutation_bytes = |mutation: &mvcc::Mutation| match &mutation.kind {

@@ -5,8 +5,7 @@
 //! once, from the request into the entry, followed by the flags byte that marks whether it has a
 //! TTL. [`Commands`] decodes without copying: keys and values share the entry's memory.
 //!
-//! All size limits are checked here, so log entries are known to respect them. If the cluster may
-//! contain older stores, [`check_bounds`] enforces their lower limits.
+//! All size limits are checked here, so log entries are known to respect them.
 
 mod field;
 mod writes;
@@ -16,14 +15,13 @@ use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use quorate_engine::{Cf, Op, WriteBatch};
 use quorate_proto::limits::{
-    MAX_BATCH_ITEMS, MAX_ENTRY_BYTES, OutOfBounds, SizeLimits, check_bound, check_key,
+    MAX_BATCH_ITEMS, MAX_ENTRY_BYTES, OutOfBounds, check_bound, check_key,
 };
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::command::{
     ChangePeers, Command, CommitMerge, DeleteRange, PrepareMerge, RefuseMerge, RollbackMerge,
     Split, SplitTo, Write,
 };
-use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, Region, RegionId, Term, Tso, reason};
+use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, Region, RegionId, Term, Tso};
 use thiserror::Error;
 
 pub(in crate::core) use self::writes::encode_writes;
@@ -59,52 +57,12 @@ pub enum CommandError {
     /// The encoded command is too large.
     #[error("a batch of {0} bytes is over the limit of {MAX_ENTRY_BYTES}: use smaller batches")]
     TooLarge(usize),
-    /// An item is within this binary's size limits, but exceeds those of the cluster version.
-    #[error(
-        "a {what} of {bytes} bytes is over the limit of {limit} at this cluster version: \
-         upgrade all processes, then run {}",
-        reason::raise_to(Feature::LargeValues)
-    )]
-    OverClusterLimit {
-        /// The item that is too large: "key", "value" or "batch".
-        what: &'static str,
-        /// Its size in bytes.
-        bytes: usize,
-        /// The limit of the current cluster version, in bytes.
-        limit: usize,
-    },
     /// The range to delete ends before it starts.
     #[error("the end of the range is not above its start: nothing to delete")]
     EmptyRange,
     /// A split without keys, or with keys that do not ascend.
     #[error("a split needs keys in ascending order, without duplicates")]
     BadSplitKeys,
-}
-
-/// Checks an encoded command against `bounds`, the limits of the cluster's oldest version.
-///
-/// # Errors
-/// Returns [`CommandError::OverClusterLimit`] if it exceeds them.
-pub fn check_bounds(command: &Bytes, bounds: SizeLimits) -> Result<(), CommandError> {
-    if bounds == SizeLimits::PRESENT || command.len() <= bounds.key {
-        return Ok(());
-    }
-    let check = |what, bytes, limit| match bytes > limit {
-        true => Err(CommandError::OverClusterLimit { what, bytes, limit }),
-        false => Ok(()),
-    };
-    for command in Commands::new(command.clone()) {
-        let command = command.expect("a freshly encoded command decodes");
-        for write in &command.writes {
-            check("key", write.key.len(), bounds.key)?;
-            // Exclude the flags byte.
-            check("value", write.value.len().saturating_sub(1), bounds.value)?;
-        }
-        for child in command.split.iter().flat_map(|split| &split.children) {
-            check("key", child.key.len(), bounds.key)?;
-        }
-    }
-    check("batch", command.len(), bounds.entry)
 }
 
 /// Encodes a put of one pair.
@@ -166,7 +124,7 @@ pub(in crate::core) fn raw_range(start: &[u8], end: &[u8]) -> Result<DeleteRange
 ///
 /// The command applies only in that term (in any term if it is zero), because by a later term
 /// another leader may have changed the data that the evaluation read. `safe_point` is zero except
-/// for GC. Requires `Feature::Transactions`.
+/// for GC.
 ///
 /// # Errors
 /// The command is too large.
@@ -196,29 +154,22 @@ pub fn txn_writes(
 }
 
 /// Encodes a delete of all MVCC data in a memcomparable range, including locks; an empty end means
-/// the region's end. Requires `Feature::Transactions`.
+/// the region's end.
 ///
 /// # Errors
 /// The range is empty.
-pub fn delete_versions(
-    stamp: Stamp,
-    term: Term,
-    range: KeyRange,
-    cluster_version: u32,
-) -> Result<Bytes, CommandError> {
+pub fn delete_versions(stamp: Stamp, term: Term, range: KeyRange) -> Result<Bytes, CommandError> {
     let KeyRange { start, end } = range;
     if !end.is_empty() && start >= end {
         return Err(CommandError::EmptyRange);
     }
     let range = DeleteRange { start, end, transactional: true };
-    // A `HistoryGap` tells change feeds that a range changed outside MVCC. All replicas must record
-    // the same gaps, so open none while the cluster may contain releases that lack them.
-    let opens_gap = allows(cluster_version, Feature::ChangeFeed);
     encode(Command {
         delete_range: Some(range),
         term: term.0,
-        opens_gap,
-        keeps_history: allows(cluster_version, Feature::KeptHistory),
+        // A `HistoryGap` tells change feeds that a range changed outside MVCC.
+        opens_gap: true,
+        keeps_history: true,
         ..stamped(stamp)
     })
 }
@@ -304,8 +255,7 @@ pub fn refuse_merge(stamp: Stamp) -> Result<Bytes, CommandError> {
     encode(Command { refuse_merge: Some(RefuseMerge {}), ..stamped(stamp) })
 }
 
-/// Encodes a command that raises the region's epoch from exactly that of `stamp` to `to`. Requires
-/// `Feature::RaisedEpochs`.
+/// Encodes a command that raises the region's epoch from exactly that of `stamp` to `to`.
 pub fn raise_epoch(stamp: Stamp, to: Epoch) -> Bytes {
     let command = Command { raise_epoch: Some(to.into()), ..stamped(stamp) };
     encode(command).expect("a command without keys is small")

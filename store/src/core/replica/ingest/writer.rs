@@ -9,7 +9,6 @@ use prost::Message;
 use prost::encoding::{DecodeContext, decode_key};
 use quorate_engine::{Cf, Engine, EngineError, Op, Stage, WriteBatch};
 use quorate_proto::limits::{self, OutOfBounds};
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::command::{Command, IngestFiles};
 use quorate_proto::wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
 use quorate_proto::wire::kvrpcpb::Context;
@@ -45,10 +44,6 @@ pub enum IngestError {
 pub struct IngestPlan {
     admitted: AdmittedRegion,
     term: Term,
-    /// Whether applying the files records a `HistoryGap`: changes that change feeds cannot replay.
-    opens_gap: bool,
-    /// Whether that gap spans only the ingested keys, and not the whole region.
-    keeps_history: bool,
     header: IngestHeader,
 }
 
@@ -58,18 +53,12 @@ impl IngestPlan {
     /// # Errors
     /// The client's route is stale, or the region cannot ingest files now.
     pub fn new(directory: &RegionDirectory, header: IngestHeader) -> Result<Self, RegionError> {
-        if !allows(directory.version(), Feature::RolesAndRestore) {
-            return Err(RegionError::Busy("`cluster_version` is too low for file ingestion"));
-        }
         let admitted = directory.admit(&header.context.unwrap_or_default())?;
         admitted.check_leader()?;
         if admitted.local.raw().is_watched(Tso(header.commit_ts).physical_ms()) {
             return Err(RegionError::Busy(WATCHED_REGION_ERROR));
         }
-        let opens_gap = header.transactional && allows(directory.version(), Feature::ChangeFeed);
-        let keeps_history = allows(directory.version(), Feature::KeptHistory);
-        let plan =
-            Self { term: admitted.local.view().term(), opens_gap, keeps_history, admitted, header };
+        let plan = Self { term: admitted.local.view().term(), admitted, header };
         plan.check_no_feed().map(|()| plan)
     }
 
@@ -80,10 +69,10 @@ impl IngestPlan {
     /// # Errors
     /// A change feed is subscribed to the region.
     pub fn check_no_feed(&self) -> Result<(), RegionError> {
-        match self.opens_gap && self.admitted.local.feeds().has_any() {
-            true => Err(RegionError::Busy(WATCHED_REGION_ERROR)),
-            false => Ok(()),
+        if self.header.transactional && self.admitted.local.feeds().has_any() {
+            return Err(RegionError::Busy(WATCHED_REGION_ERROR));
         }
+        Ok(())
     }
 
     /// Returns the header for each replica, including learners and the leader.
@@ -108,8 +97,9 @@ impl IngestPlan {
         let command = Command {
             ingest: Some(Box::new(files)),
             term: self.term.0,
-            opens_gap: self.opens_gap,
-            keeps_history: self.keeps_history,
+            // Change feeds cannot replay ingested keys, so a `HistoryGap` must cover them.
+            opens_gap: self.header.transactional,
+            keeps_history: true,
             ..stamped
         };
         command::encode(command).expect("a few file names fit into a command")

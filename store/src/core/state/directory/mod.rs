@@ -25,7 +25,7 @@ use quorate_consensus::api::NewGroup;
 use quorate_consensus::changed::ChangedGroups;
 use quorate_consensus::members::GroupMember;
 use quorate_consensus::view::GroupView;
-use quorate_proto::limits::SizeLimits;
+use quorate_proto::version::FLOOR_VERSION;
 use quorate_proto::{LogIndex, PeerId, Region, RegionId, StoreId, Term};
 use rustc_hash::FxBuildHasher;
 use thiserror::Error;
@@ -54,7 +54,7 @@ pub struct RegionDirectory {
     changed: Arc<ChangedGroups>,
     /// Locked before `index`.
     visits: Mutex<Visits>,
-    /// The cluster version, or 0 if it is not known yet.
+    /// The cluster version. A store serves only once it has recorded the floor.
     version: AtomicU32,
     cluster_id: AtomicU64,
     disputes: Disputes,
@@ -135,7 +135,7 @@ impl RegionDirectory {
             index: RwLock::default(),
             changed: Arc::default(),
             visits: Mutex::default(),
-            version: 0.into(),
+            version: FLOOR_VERSION.into(),
             cluster_id: 0.into(),
             disputes: Disputes::default(),
             quotas: Quotas::default(),
@@ -146,11 +146,11 @@ impl RegionDirectory {
     pub fn quotas(&self) -> &Quotas {
         &self.quotas
     }
-    /// Sets the `cluster_version` received from placement.
+    /// Sets the cluster version to the one that the store has recorded. It never falls.
     pub fn set_cluster_version(&self, version: u32) {
-        self.version.store(version, Ordering::Relaxed);
+        self.version.fetch_max(version, Ordering::Relaxed);
     }
-    /// Returns the cluster version, or 0 if it has not been received from placement yet.
+    /// Returns the cluster version, which is at least [`FLOOR_VERSION`].
     pub fn version(&self) -> u32 {
         self.version.load(Ordering::Relaxed)
     }
@@ -172,10 +172,6 @@ impl RegionDirectory {
             return Ok(());
         }
         Err(format!("the request is for cluster {requested}, but this store is in cluster {own}"))
-    }
-    /// Returns the size limits for writes that every store of this cluster version accepts.
-    pub fn size_limits(&self) -> SizeLimits {
-        SizeLimits::of(self.version())
     }
     /// Returns the disputed keys that this store knows.
     pub fn disputes(&self) -> &Disputes {

@@ -1,9 +1,9 @@
 //! The set of watched keys in a region. The set only grows, and expires as a whole.
 //!
-//! The smallest range that covers it is stored with the applied index. From cluster version
-//! 10 the set may have gaps (*holes*) between its ranges. It is then also stored as a log of added
-//! ranges, which is loaded on first use. From version 16 that log also has the ranges that lie inside
-//! others, because the watch log is thinned along their bounds.
+//! The smallest range that covers it is stored with the applied index. The set may have gaps
+//! (*holes*) between its ranges. It is then also stored as a log of added ranges, which is loaded on
+//! first use. With `thins_history`, that log also has the ranges that lie inside others, because the
+//! watch log is thinned along their bounds.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -129,8 +129,8 @@ impl WatchedKeys {
         }
     }
 
-    /// Adds `keys`. Unless `keeps_holes` is set, the whole covering range is watched, as it was
-    /// before cluster version 10.
+    /// Adds `keys`. Unless `keeps_holes` is set, which old log entries lack, the whole covering
+    /// range is watched.
     pub(super) fn add(&mut self, keys: KeyRange, keeps_holes: bool, batch: &mut WriteBatch) {
         if self.floor_range(&keys.start).is_some_and(|range| range.covers(&keys)) {
             return;

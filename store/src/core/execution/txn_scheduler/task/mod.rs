@@ -13,10 +13,9 @@ use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::Lease;
 use quorate_engine::{EngineError, NonBlocking, Reader, WriteBatch};
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::kvrpcpb::{Context, NamedClient};
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
-use quorate_proto::{KeyRange, Region, RegionId, StoreId, Term, Tso, memcomparable, reason};
+use quorate_proto::{KeyRange, Region, RegionId, StoreId, Term, Tso, memcomparable};
 
 use self::blind::LockedBatch;
 use self::validation::UnvalidatedCommit;
@@ -316,25 +315,6 @@ impl TxnTask {
         to_wake: &mut Vec<W>,
     ) -> Result<(TxnAdmission, LatchHandle), TxnStep> {
         let refuse = |error: RegionError| TxnStep::Respond(Err(error.into()));
-        let (what_needs, feature) = match self.cmd.is_aligned() {
-            // An older leader would refuse the retry of such a request.
-            _ if self.cmd.is_fenced() => ("fenced writes need", Feature::FencedWrites),
-            true => ("aligned commits need", Feature::AlignedCommits),
-            // Older stores would treat MVCC writes as raw data.
-            false => ("transactions need", Feature::Transactions),
-        };
-        match runtime.directory.version() {
-            0 => {
-                return Err(refuse(RegionError::Busy(
-                    "this store has not received the cluster version yet",
-                )));
-            }
-            version if !allows(version, feature) => {
-                let why = reason::version_too_low(what_needs, feature);
-                return Err(TxnStep::Respond(Err(RequestFailure::Invalid(why))));
-            }
-            _ => {}
-        }
         let region = self.region();
         // Read the term first: if it changes afterwards, the command is rejected at apply time.
         let term =
@@ -498,8 +478,7 @@ impl TxnTask {
                 }
                 assert!(region_range.covers(&range), "the deleted range extends beyond the region");
                 let stamp = admission.admitted.stamp(time_ms);
-                let version = runtime.directory.version();
-                (command::delete_versions(stamp, admission.term, range, version), response)
+                (command::delete_versions(stamp, admission.term, range), response)
             }
         };
         match command {

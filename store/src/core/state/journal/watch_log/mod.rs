@@ -52,11 +52,12 @@ pub(in crate::core) struct WatchLog {
     watched: Option<WatchedKeys>,
     segments: Vec<Segment>,
     ended: EndedSegments,
-    /// Whether all replicas are known to follow the retention rules of `Feature::KeptHistory`, for
-    /// this watch log and for the region's history gaps. A command sets it, and it is never
-    /// cleared.
+    /// Whether history survives splits, merges and deletions of other keys, in this watch log and
+    /// in the region's history gaps. A command sets it, and it is never cleared. It is unset in old
+    /// data and while old log entries are applied.
     pub(in crate::core) keeps_history: bool,
-    /// The same for `Feature::ThinnedHistory`. It implies `keeps_history`.
+    /// Whether segments over the size limit are thinned instead of dropped. It is set in the same
+    /// way, and implies `keeps_history`.
     pub(in crate::core) thins_history: bool,
     /// Changes made by the entry being applied.
     changes: Vec<(Change, ChangeTime)>,
@@ -350,9 +351,8 @@ impl WatchLog {
         reader: &dyn Reader,
         batch: &mut WriteBatch,
     ) -> Result<Vec<Self>, EngineError> {
-        // Watched ranges are stored individually only once the cluster version allows gaps between
-        // them. So if an old watch log has such ranges (`logged > 0`), the new watch logs may keep
-        // gaps too.
+        // Watched ranges are stored individually only by commands with `keeps_holes`. So if an old
+        // watch log has such ranges (`logged > 0`), the new watch logs may keep holes too.
         let mut keeps_holes = false;
         // Erase first, because a new region may have the same start key as an old one.
         for watched in before.iter_mut().filter_map(|old| old.watched.as_mut()) {
