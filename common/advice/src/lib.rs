@@ -11,6 +11,7 @@ use std::fmt;
 
 use quorate_proto::identity::DEFAULT_NODE_PORT;
 use quorate_proto::phrase::Subject;
+use quorate_proto::version::{FLOOR_RELEASE, FLOOR_VERSION};
 use quorate_proto::{NodeId, StoreId};
 
 /// What to do in some condition.
@@ -135,6 +136,17 @@ pub fn prune_learners(count: u64) -> Advice {
     let learners = quorate_proto::text::plural(count, "learner");
     Advice::with_command("run", "member prune")
         .when(format!("to remove {learners} of unknown purpose that no rule needs"))
+}
+
+/// Advises to raise a cluster from `version`, at which the stores of this release do not serve.
+pub fn raise_to_floor(version: u32) -> Advice {
+    let action = format!("let all processes run {FLOOR_RELEASE}, and run");
+    Advice::with_command(action, format_args!("settings set cluster_version={FLOOR_VERSION}")).when(
+        format!(
+            "before any process is restarted on this command's release, whose stores wait instead \
+             of serving at cluster version {version}"
+        ),
+    )
 }
 
 /// Advises to extend the placement rules that miss transactional keys.

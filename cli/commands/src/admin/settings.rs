@@ -16,7 +16,6 @@ use super::common::AdminArgs;
 use super::losses::confirm_settings;
 use crate::exit::{CliFailure, CliResult};
 use crate::health::report::{ClusterReport, warn_of_rules};
-use crate::health::sizes;
 use crate::kv::other_kinds::note_if_meant_for_etcd;
 use crate::output::{self, Table};
 use crate::settings::dynamic::process_setting_advice;
@@ -148,20 +147,10 @@ async fn note_rules_meant_for_etcd(placement: &PlacementClient, text: &str) {
 /// Corrects the rules that miss transactional keys, and prints the ranges that come under them.
 async fn correct_rules(dry_run: bool, common: &AdminArgs) -> CliResult {
     let placement = common.connection.placement_client().await?;
-    let warnings = match dry_run {
-        true => {
-            let report = ClusterReport::fetch(&placement).await?;
-            // Releases that do not report the size of the data do not check the rules either.
-            if sizes::data(&report).is_none() {
-                return Err(CliFailure::error(
-                    "placement's leader runs a release before 0.1.7, which cannot check the rules; \
-                     upgrade it first"
-                        .to_owned(),
-                ));
-            }
-            report.rule_warnings().to_vec()
-        }
-        false => placement.correct_rules().await?,
+    let warnings = if dry_run {
+        ClusterReport::fetch(&placement).await?.rule_warnings().to_vec()
+    } else {
+        placement.correct_rules().await?
     };
     let mut table = Table::new(&["transactional_keys", "rule"]);
     for warning in &warnings {

@@ -96,7 +96,7 @@ fn render(
 ) -> String {
     let lead = clock.and_then(|clock| clock.describe("this machine", TOLERANCE_MS));
     let lead = lead.map(|lead| format!("placement's clock is {lead}"));
-    let (status, builds) = (&report.status, builds(report));
+    let status = &report.status;
     let (members, stores) = (members(&status.members), stores(&status.stores));
     let gc_line = status.collection.as_ref().and_then(safe_point_line);
     let mut transports = status.transports.clone();
@@ -107,7 +107,7 @@ fn render(
     }
     let tls = transport::lines(&transports, crate::cert::now_ms());
     let program = format!("quorate {} ({})", build_info::VERSION, build_info::commit());
-    let (data, size_warnings) = (sizes::data(report), sizes::warnings(report));
+    let size_warnings = sizes::warnings(report);
     let encryption_warning = report.encryption_warning();
     match format {
         Format::Table => {
@@ -125,10 +125,10 @@ fn render(
             let tables: Vec<String> = tables(report).iter().map(|it| it.render(format)).collect();
             let tables = tables.join("\n");
             let lead = lead.map(|it| output::fold_to_terminal(&it) + "\n").unwrap_or_default();
-            let data = data.map(|it| sizes::describe(it.bytes, it.keys));
-            let data = data.map(|it| format!("data: {it}, counted once for all replicas"));
-            let data = data.map(|it| output::fold_to_terminal(&it) + "\n").unwrap_or_default();
-            format!("{health}\n{advice}{lead}{tls}{data}{gc_line}\n{tables}\n{program}\n")
+            let data = sizes::describe(report.data.bytes, report.data.keys);
+            let data =
+                output::fold_to_terminal(&format!("data: {data}, counted once for all replicas"));
+            format!("{health}\n{advice}{lead}{tls}{data}\n{gc_line}\n{tables}\n{program}\n")
         }
         Format::Plain => {
             let gc_line =
@@ -140,7 +140,7 @@ fn render(
             let line = |it: &ProcessBuild| {
                 format!("build\t{}\t{}\t{}\n", it.process, it.version, it.commit)
             };
-            let builds: String = builds.iter().map(line).collect();
+            let builds: String = report.resilience.builds.iter().map(line).collect();
             let lead = lead.map(|it| format!("clock\t{it}\n")).unwrap_or_default();
             let nodes = nodes(report).render_labelled("node");
             let advice: String = health.advice.iter().map(|it| format!("advice\t{it}\n")).collect();
@@ -152,8 +152,7 @@ fn render(
                 .chain(&encryption_warning)
                 .map(|it| format!("warning\t{}\n", output::cell_text(&json!(it))))
                 .collect();
-            let data = data.map(|it| format!("data\t{}\t{}\n", it.bytes, it.keys));
-            let data = data.unwrap_or_default();
+            let data = format!("data\t{}\t{}\n", report.data.bytes, report.data.keys);
             format!(
                 "health\t{health}\n{tls}{gc_line}program\t{program}\n{members}{stores}{builds}\
                  {lead}{nodes}{advice}{warnings}{data}"
@@ -165,7 +164,8 @@ fn render(
 
 /// Returns the status as JSON, for `-o json` and the console.
 pub fn to_json(report: &ClusterReport, health: &Health, clock: Option<ClockLead>) -> Value {
-    let (status, builds) = (&report.status, builds(report));
+    let status = &report.status;
+    let builds = &report.resilience.builds;
     let links = report.broken_links().iter().map(|it| json!({ "from": it.from, "to": it.to }));
     let step = |it: &Advice| {
         json!({
@@ -190,8 +190,8 @@ pub fn to_json(report: &ClusterReport, health: &Health, clock: Option<ClockLead>
         "advice": health.advice.iter().map(ToString::to_string).collect::<Value>(),
         "steps": health.advice.iter().map(step).collect::<Value>(),
         "failed_zones": report.failed_zones(),
-        "regions_refusing_writes": report.resilience.as_ref().map_or(0, |it| it.full_regions),
-        "unexplained_learners": report.resilience.as_ref().map_or(0, |it| it.unexplained_learners),
+        "regions_refusing_writes": report.resilience.full_regions,
+        "unexplained_learners": report.resilience.unexplained_learners,
         "nodes": nodes_json(report),
         "regions": status.regions,
         "tls": transport::statuses_to_json(&status.transports),
@@ -213,23 +213,17 @@ pub fn to_json(report: &ClusterReport, health: &Health, clock: Option<ClockLead>
         "placement": with_builds(members(&status.members), builds).to_json(),
         "stores": with_builds(stores(&status.stores), builds).to_json(),
     });
-    let reasons = report.settling().map(|it| &it.reasons);
-    document["settled"] = json!(reasons.map(Vec::is_empty));
-    document["unsettled_reasons"] = json!(reasons);
+    document["settled"] = json!(report.settling.reasons.is_empty());
+    document["unsettled_reasons"] = json!(report.settling.reasons);
     document["survives_zone_loss"] = json!(health.survives_zone_loss);
     document["zone_warnings"] = json!(health.zone_warnings);
-    let data = sizes::data(report);
-    document["data_bytes"] = json!(data.map(|it| it.bytes));
-    document["data_keys"] = json!(data.map(|it| it.keys));
-    document["unsplittable_regions"] = json!(data.map(|it| it.unsplittable_count));
+    document["data_bytes"] = json!(report.data.bytes);
+    document["data_keys"] = json!(report.data.keys);
+    document["unsplittable_regions"] = json!(report.data.unsplittable_count);
     document["size_warnings"] = json!(sizes::warnings(report));
     document["encryption_warning"] = json!(report.encryption_warning());
     document["rule_warnings"] = json!(health.rule_warnings);
     document
-}
-
-fn builds(report: &ClusterReport) -> &[ProcessBuild] {
-    report.resilience.as_ref().map_or(&[], |resilience| &resilience.builds)
 }
 
 /// Adds version and commit to a table whose first column names processes. They are null if unknown.
@@ -281,7 +275,8 @@ fn gc_json(collection: &CollectionStatus) -> Value {
 
 /// Returns the tables for people: the nodes, and the members and stores that are separate processes.
 fn tables(report: &ClusterReport) -> Vec<Table> {
-    let (status, builds) = (&report.status, builds(report));
+    let status = &report.status;
+    let builds = &report.resilience.builds;
     let has_nodes = !report.nodes().is_empty();
     let mut separate_members = status.members.clone();
     separate_members.retain(|member| report.node_of(&member.name).is_none());
@@ -338,7 +333,7 @@ pub(super) fn nodes_by_zone(report: &ClusterReport, with_ids: bool) -> Table {
         let (entry, member) = (report.node_store(node), report.node_member(node));
         let last = entry.and_then(|entry| entry.last.as_ref());
         let store = StoreId(node.store_id).to_string();
-        let build = builds(report).iter().find(|build| build.process == store);
+        let build = report.resilience.builds.iter().find(|build| build.process == store);
         let row = [
             json!(zone_of(node)),
             json!(report.node_name(node)),
@@ -409,12 +404,9 @@ mod tests {
 
     use super::*;
 
-    fn render(status: &StatusResponse, health: &Health, format: Format) -> String {
-        super::render(&ClusterReport::new(status.clone(), None), health, None, format)
-    }
-
-    fn health_of(status: &StatusResponse) -> Health {
-        health::evaluate(&ClusterReport::new(status.clone(), None))
+    fn render(status: StatusResponse, format: Format) -> String {
+        let report = ClusterReport::new(status, ResilienceResponse::default());
+        super::render(&report, &health::evaluate(&report), None, format)
     }
 
     fn example() -> StatusResponse {
@@ -437,10 +429,9 @@ mod tests {
 
     #[test]
     fn plain_lines_start_with_their_subject() {
-        let status = example();
-        let text = render(&status, &health_of(&status), Format::Plain);
+        let text = render(example(), Format::Plain);
         let kinds: Vec<&str> = text.lines().filter_map(|line| line.split('\t').next()).collect();
-        assert_eq!(kinds, ["health", "program", "placement"]);
+        assert_eq!(kinds, ["health", "program", "placement", "data"]);
         assert!(text.contains("placement-1\t127.0.0.1:2379\tleader\tup"));
     }
 
@@ -456,7 +447,7 @@ mod tests {
         };
         let shown = |collection, format| {
             let status = StatusResponse { collection: Some(collection), ..example() };
-            render(&status, &health_of(&status), format)
+            render(status, format)
         };
         let line = |collection| shown(collection, Format::Plain).lines().nth(1).unwrap().to_owned();
         let point =
@@ -491,7 +482,7 @@ mod tests {
         let nodes = vec![NodeStatus { address, store_id: 6, member_id: 1, ..Default::default() }];
         let measured =
             ResilienceResponse { nodes, lagging_member_ids: vec![1], ..Default::default() };
-        let report = ClusterReport::new(status, Some(measured));
+        let report = ClusterReport::new(status, measured);
         let shown = |format| super::render(&report, &health::evaluate(&report), None, format);
         let table = shown(Format::Table);
         assert!(table.contains("is behind, or has just stopped"), "{table}");
@@ -506,7 +497,7 @@ mod tests {
         let (version, commit) = ("9.8.7".to_owned(), "abc1234".to_owned());
         let builds = vec![ProcessBuild { process: "placement-2".into(), version, commit }];
         let report =
-            ClusterReport::new(status, Some(ResilienceResponse { builds, ..Default::default() }));
+            ClusterReport::new(status, ResilienceResponse { builds, ..Default::default() });
         let shown = |format| super::render(&report, &health::evaluate(&report), None, format);
         assert!(shown(Format::Table).contains("9.8.7    abc1234\n"));
         assert!(shown(Format::Plain).contains("\taway\nbuild\tplacement-2\t9.8.7\tabc1234\n"));
@@ -517,8 +508,7 @@ mod tests {
 
     #[test]
     fn json_has_the_cluster_id_as_a_string_to_avoid_rounding() {
-        let status = example();
-        let text = render(&status, &health_of(&status), Format::Json);
+        let text = render(example(), Format::Json);
         let document: Value = serde_json::from_str(&text).unwrap();
         assert_eq!(document["cluster_id"], u64::MAX.to_string());
         assert_eq!(document["placement"][0]["role"], "leader");

@@ -187,13 +187,12 @@ pub fn evaluate(report: &ClusterReport) -> Health {
         let regions = output::plural(status.stopped, "region");
         severe.push(format!("{regions} blocked by a stalled merge"));
     }
-    // An older placement release reports neither number, so both are 0.
     if status.reported_stores < status.reporting_stores {
         let (reported, total) = (status.reported_stores, status.reporting_stores);
         unknown.push(format!("only {reported} of {total} stores have reported to the new leader"));
     }
-    if let Some(full @ 1..) = report.resilience.as_ref().map(|it| it.full_regions) {
-        let regions = output::plural(full, "region");
+    if report.resilience.full_regions > 0 {
+        let regions = output::plural(report.resilience.full_regions, "region");
         minor.push(format!(
             "writes that add data are refused in {regions}: too few disks have space"
         ));
@@ -249,13 +248,7 @@ pub fn evaluate(report: &ClusterReport) -> Health {
     severe.extend(minor);
     let voters = status.members.iter().filter(|member| !member.learner);
     let connected = connected_members(report, None);
-    let stores = match &report.resilience {
-        Some(measured) => measured.tolerated_store_failures.into(),
-        // A placement leader of an older release does not report this: claim fault tolerance
-        // only if healthy.
-        None if level == Level::Healthy => (status.replicas.saturating_sub(1) / 2).into(),
-        None => 0,
-    };
+    let stores = report.resilience.tolerated_store_failures.into();
     let members = connected.saturating_sub(voters.count() / 2 + 1) as u64;
     let nodes = survival::node_failures(report, stores, members);
     let mut advice = remedies::remedies(report);
@@ -263,11 +256,15 @@ pub fn evaluate(report: &ClusterReport) -> Health {
         advice = zones::remedies(report);
         advice.extend(nodes.into_iter().flat_map(|survived| survival::growth(report, survived)));
     }
-    if let Some(learners @ 1..) = report.resilience.as_ref().map(|it| it.unexplained_learners) {
-        advice.push(quorate_advice::prune_learners(learners));
+    // This comes first, because another step may be to restart a process.
+    if let Some(raise) = report::upgrade_advice(status) {
+        advice.insert(0, raise);
+    }
+    if report.resilience.unexplained_learners > 0 {
+        advice.push(quorate_advice::prune_learners(report.resilience.unexplained_learners));
     }
     advice.extend(report.rule_advice());
-    let saturated = report.resilience.iter().flat_map(|it| &it.saturated);
+    let saturated = report.resilience.saturated.iter();
     Health {
         level,
         problems: severe,
@@ -343,13 +340,8 @@ fn member_problem(report: &ClusterReport, member: &MemberStatus) -> Option<Strin
 fn store_problem(report: &ClusterReport, entry: &StoreStatus) -> Option<String> {
     let (id, silent) = (store_id(entry), entry.silent_ms / 1000);
     if entry.store.as_ref().is_some_and(|store| store.state() == metapb::StoreState::Offline) {
-        // `Offline` means that another store has registered this store's address. A placement
-        // leader of this release reports that in `status.conditions`, so describe it here only for
-        // an older leader.
-        return report
-            .resilience
-            .is_none()
-            .then(|| format!("another store has the address of {id}"));
+        // Another store has registered this store's address, which `status.conditions` reports.
+        return None;
     }
     if report.is_link_broken(&id.to_string(), "placement") {
         return None;
@@ -379,7 +371,7 @@ pub(crate) fn is_serving(store: &StoreStatus) -> bool {
 
 /// Returns whether a placement member is far behind its leader.
 pub(crate) fn is_lagging(report: &ClusterReport, member: &MemberStatus) -> bool {
-    report.resilience.as_ref().is_some_and(|it| it.lagging_member_ids.contains(&member.id))
+    report.resilience.lagging_member_ids.contains(&member.id)
 }
 
 /// Counts the voters of placement that are live, caught up and connected to each other, without the
@@ -401,14 +393,14 @@ pub(crate) fn used_percent(store: &StoreStatus) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_proto::version::FLOOR_VERSION;
     use quorate_proto::wire::metapb::Store;
     use quorate_proto::wire::placement::{ResilienceResponse, StatusResponse, StoreReport};
 
     use super::*;
 
-    /// Evaluates the status as if it came from a placement leader of an older release.
     fn evaluate(status: &StatusResponse) -> Health {
-        super::evaluate(&ClusterReport::new(status.clone(), None))
+        super::evaluate(&ClusterReport::new(status.clone(), ResilienceResponse::default()))
     }
 
     fn store(id: u64, state: &str) -> StoreStatus {
@@ -444,7 +436,8 @@ mod tests {
 
     #[test]
     fn healthy_cluster_has_no_findings() {
-        let health = evaluate(&status());
+        let measured = ResilienceResponse { tolerated_store_failures: 1, ..Default::default() };
+        let health = super::evaluate(&ClusterReport::new(status(), measured));
         assert_eq!(health.level, Level::Healthy);
         assert_eq!(
             health.to_string(),
@@ -466,12 +459,27 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_store_is_detected_even_with_an_older_leader() {
+    fn a_silent_store_is_reported_once() {
         let mut status = status();
         status.stores[1].silent_ms = 3_000;
+        let kind = STORE_SILENT.to_owned();
+        status.conditions.push(Condition { kind, process: "s2".into(), ..Condition::default() });
         let health = evaluate(&status);
         assert_eq!((health.level, health.tolerated_store_failures), (Level::Degraded, 0));
         assert_eq!(health.problems, ["s2 silent (3 s)"]);
+    }
+
+    #[test]
+    fn a_version_below_the_floor_is_raised_before_any_restart() {
+        let first_command = |cluster_version| {
+            let mut status = StatusResponse { cluster_version, ..status() };
+            status.stores[1] = store(2, "Down");
+            evaluate(&status).advice.remove(0).command
+        };
+        let raise = Some(format!("quorate settings set cluster_version={FLOOR_VERSION}"));
+        assert_eq!(first_command(FLOOR_VERSION - 1), raise);
+        assert_ne!(first_command(FLOOR_VERSION), raise);
+        assert_ne!(first_command(0), raise);
     }
 
     #[test]
@@ -480,7 +488,7 @@ mod tests {
         let kind = RULE_UNSATISFIABLE.to_owned();
         status.conditions.push(Condition { kind, ..Condition::default() });
         let measured = ResilienceResponse { tolerated_store_failures: 2, ..Default::default() };
-        let health = super::evaluate(&ClusterReport::new(status, Some(measured)));
+        let health = super::evaluate(&ClusterReport::new(status, measured));
         assert_eq!((health.level, health.tolerated_store_failures), (Level::Degraded, 2));
         assert!(health.is_settled());
     }
@@ -510,7 +518,7 @@ mod tests {
         for (disconnected_regions, is_recommended) in [(1, true), (2, false)] {
             let status = StatusResponse { without_quorum: 2, ..status() };
             let measured = ResilienceResponse { disconnected_regions, ..Default::default() };
-            let health = super::evaluate(&ClusterReport::new(status, Some(measured)));
+            let health = super::evaluate(&ClusterReport::new(status, measured));
             assert_eq!(health.level, Level::Unavailable);
             assert_eq!(health.to_string().contains("recover"), is_recommended, "{health}");
         }

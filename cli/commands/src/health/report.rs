@@ -1,17 +1,18 @@
-//! Fetches placement's health report, from a leader of this release or an older one.
+//! Fetches placement's health report, which the status and the console show.
 
 use quorate_advice::{self as advice, Advice};
 use quorate_client::{Error, PlacementClient};
 use quorate_placement::core::cluster::nodes::Seat;
-use quorate_placement::core::cluster::stores::SILENT_AFTER;
 use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
 use quorate_placement::core::leader::SILENT;
 use quorate_placement::core::leader::availability::STORE_SILENT;
+use quorate_placement::core::replicated::settings::CLUSTER_VERSION_NAME;
+use quorate_proto::version::{FLOOR_RELEASE, FLOOR_VERSION};
 use quorate_proto::wire::placement::{
-    BrokenLink, MemberStatus, NodeStatus, QuotaUsage, ResilienceResponse, RuleWarning,
-    StatusResponse, StoreOutlook, StoreStatus,
+    BrokenLink, DataSize, MemberStatus, NodeStatus, QuotaUsage, ResilienceResponse, RuleWarning,
+    Settling, StatusResponse, StoreOutlook, StoreStatus,
 };
-use quorate_proto::{StoreId, store_state};
+use quorate_proto::{StoreId, reason, store_state};
 
 use crate::names::{Intent, Names};
 use crate::output;
@@ -21,9 +22,12 @@ use crate::output;
 pub struct ClusterReport {
     /// The status. A store that has stopped responding has the state [`SILENT`] instead of `Up`.
     pub status: StatusResponse,
-    /// The fault tolerance, with its `status` field moved out. `None` if the leader runs an older
-    /// release.
-    pub(crate) resilience: Option<ResilienceResponse>,
+    /// The fault tolerance, with the fields `status`, `data` and `settling` moved out.
+    pub(crate) resilience: ResilienceResponse,
+    /// The size of the data.
+    pub(crate) data: DataSize,
+    /// Whether placement has settled.
+    pub(crate) settling: Settling,
     /// The quotas. Only `quorate status` fetches them.
     pub(crate) quotas: Vec<QuotaUsage>,
     names: Names,
@@ -33,44 +37,35 @@ impl ClusterReport {
     /// Fetches the report from the placement leader.
     ///
     /// # Errors
-    /// No placement leader responds, or the leader rejects the request.
+    /// No placement leader responds, or the leader rejects the request or is too old.
     pub async fn fetch(placement: &PlacementClient) -> Result<Self, Error> {
-        match placement.full_resilience().await {
-            Ok(mut resilience) => {
-                let status =
-                    quorate_proto::transcode(&resilience.status.take().unwrap_or_default())
-                        .map_err(|error| Error::Refused {
-                            operation: "status",
-                            reason: error.to_string(),
-                        })?;
-                Ok(Self::new(status, Some(resilience)))
+        let mut resilience = match placement.full_resilience().await {
+            Ok(resilience) => resilience,
+            Err(error @ Error::Refused { .. }) if !error.is_permission_denied() => {
+                check_release(placement).await?;
+                return Err(error);
             }
-            // An older leader lacks this RPC. Any other rejection recurs in the fallback call.
-            Err(Error::Refused { .. }) => Ok(Self::new(placement.status().await?, None)),
-            Err(error) => Err(error),
+            Err(error) => return Err(error),
+        };
+        let status = resilience.status.take().unwrap_or_default();
+        if is_below_floor(&status) {
+            check_release(placement).await?;
         }
+        Ok(Self::new(status, resilience))
     }
 
-    /// Creates a report and marks the silent (unresponsive) stores. An older leader does not list
-    /// them, so they are then identified by the age of their last heartbeat.
-    pub(crate) fn new(mut status: StatusResponse, resilience: Option<ResilienceResponse>) -> Self {
+    /// Creates a report and marks the silent (unresponsive) stores.
+    pub(crate) fn new(mut status: StatusResponse, mut resilience: ResilienceResponse) -> Self {
         for entry in status.stores.iter_mut().filter(|entry| entry.state == store_state::UP) {
-            let name = format!("s{}", entry.store.as_ref().map_or(0, |store| store.id));
-            let is_silent = match resilience {
-                Some(_) => {
-                    status.conditions.iter().any(|it| it.process == name && it.kind == STORE_SILENT)
-                }
-                None => u128::from(entry.silent_ms) >= SILENT_AFTER.as_millis(),
-            };
-            if is_silent {
+            let name = super::store_id(entry).to_string();
+            if status.conditions.iter().any(|it| it.process == name && it.kind == STORE_SILENT) {
                 SILENT.clone_into(&mut entry.state);
             }
         }
-        let names = match &resilience {
-            Some(it) => Names::new(&status, &it.nodes, &it.former_nodes),
-            None => Names::new(&status, &[], &[]),
-        };
-        Self { status, resilience, quotas: Vec::new(), names }
+        let names = Names::new(&status, &resilience.nodes, &resilience.former_nodes);
+        let data = resilience.data.take().unwrap_or_default();
+        let settling = resilience.settling.take().unwrap_or_default();
+        Self { status, resilience, data, settling, quotas: Vec::new(), names }
     }
 
     /// Returns the names of the cluster's processes.
@@ -86,8 +81,7 @@ impl ClusterReport {
 
     /// Returns a warning if only some stores have `require_encryption`.
     pub(crate) fn encryption_warning(&self) -> Option<String> {
-        let ids =
-            Some(&self.resilience.as_ref()?.unguarded_store_ids).filter(|it| !it.is_empty())?;
+        let ids = Some(&self.resilience.unguarded_store_ids).filter(|it| !it.is_empty())?;
         let names = Vec::from_iter(ids.iter().map(|id| self.names.process_name(&format!("s{id}"))));
         Some(format!(
             "require_encryption is not set on {}, unlike on others, so data may be stored there in \
@@ -98,17 +92,17 @@ impl ClusterReport {
 
     /// Returns the nodes, oldest first.
     pub(crate) fn nodes(&self) -> &[NodeStatus] {
-        self.resilience.as_ref().map_or(&[], |it| &it.nodes)
+        &self.resilience.nodes
     }
 
     /// Returns the node of a store, if that was removed or replaced.
     pub(crate) fn former_node(&self, store: StoreId) -> Option<&NodeStatus> {
-        self.resilience.as_ref()?.former_nodes.iter().find(|node| node.store_id == store.0)
+        self.resilience.former_nodes.iter().find(|node| node.store_id == store.0)
     }
 
     /// Returns what can be done about a store that does not respond, if placement has said so.
     pub(crate) fn outlook(&self, store: StoreId) -> Option<&StoreOutlook> {
-        self.resilience.as_ref()?.outlooks.iter().find(|it| it.store_id == store.0)
+        self.resilience.outlooks.iter().find(|it| it.store_id == store.0)
     }
 
     /// Returns the entry of a node's store.
@@ -133,7 +127,7 @@ impl ClusterReport {
 
     /// Returns the broken links between running processes.
     pub(crate) fn broken_links(&self) -> &[BrokenLink] {
-        self.resilience.as_ref().map_or(&[], |it| &it.broken_links)
+        &self.resilience.broken_links
     }
 
     /// Returns whether the link between two named processes is broken in either direction.
@@ -144,7 +138,7 @@ impl ClusterReport {
 
     /// Returns the placement rules that do not cover the keys that they name.
     pub(crate) fn rule_warnings(&self) -> &[RuleWarning] {
-        self.resilience.as_ref().map_or(&[], |it| &it.rule_warnings)
+        &self.resilience.rule_warnings
     }
 
     /// Returns the advice to correct the rules that miss keys, if any of them can be corrected.
@@ -155,9 +149,32 @@ impl ClusterReport {
 
     /// Returns the number of regions in which no majority of the voters is known to run.
     pub(crate) fn lost_majorities(&self) -> u64 {
-        let disconnected = self.resilience.as_ref().map_or(0, |it| it.disconnected_regions);
-        self.status.without_quorum.saturating_sub(disconnected)
+        self.status.without_quorum.saturating_sub(self.resilience.disconnected_regions)
     }
+}
+
+/// Returns whether the cluster serves below the floor, as one of 0.1.8 can. Version 0 means that it
+/// has not been founded yet.
+fn is_below_floor(status: &StatusResponse) -> bool {
+    (1..FLOOR_VERSION).contains(&status.cluster_version)
+}
+
+/// Returns the step that must precede the start of any process on this release, if there is one.
+pub fn upgrade_advice(status: &StatusResponse) -> Option<Advice> {
+    is_below_floor(status).then(|| advice::raise_to_floor(status.cluster_version))
+}
+
+/// Fails if placement's leader runs a release before [`FLOOR_RELEASE`], whose reports lack fields.
+async fn check_release(placement: &PlacementClient) -> Result<(), Error> {
+    let settings = placement.settings().await?;
+    // The default of this setting is the newest version that the leader supports.
+    let setting = settings.iter().find(|it| it.name == CLUSTER_VERSION_NAME);
+    let newest = setting.and_then(|it| it.default_value.parse::<u32>().ok());
+    if newest >= Some(FLOOR_VERSION) {
+        return Ok(());
+    }
+    let found = format!("placement's leader runs a release before {FLOOR_RELEASE}");
+    Err(Error::Refused { operation: "status", reason: reason::cluster_below_floor(&found) })
 }
 
 impl Names {

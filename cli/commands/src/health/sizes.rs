@@ -3,7 +3,7 @@
 
 use quorate_proto::keys::TypedKey;
 use quorate_proto::limits::MAX_KEY_BYTES;
-use quorate_proto::wire::placement::{DataSize, QuotaUsage, UnsplittableRegion};
+use quorate_proto::wire::placement::{QuotaUsage, UnsplittableRegion};
 use quorate_proto::{RegionId, quota};
 
 use super::report::ClusterReport;
@@ -11,11 +11,6 @@ use crate::output;
 
 /// The same share as that at which a quota warns.
 const REVISION_WARNING_PERCENT: u32 = 80;
-
-/// Returns the size of the data, unless placement's release does not report it.
-pub(crate) fn data(report: &ClusterReport) -> Option<&DataSize> {
-    report.resilience.as_ref()?.data.as_ref()
-}
 
 /// Describes an amount of data: `1.5 MiB in 3.0k keys`.
 pub(crate) fn describe(bytes: u64, keys: u64) -> String {
@@ -26,7 +21,7 @@ pub(crate) fn describe(bytes: u64, keys: u64) -> String {
 /// Describes the regions that are too large and cannot split, and the quotas and revisions that are
 /// nearly used up.
 pub(crate) fn warnings(report: &ClusterReport) -> Vec<String> {
-    let Some(data) = data(report) else { return Vec::new() };
+    let data = &report.data;
     let mut warnings: Vec<String> = data.unsplittable.iter().map(warning).collect();
     if let more @ 1.. = data.unsplittable_count.saturating_sub(warnings.len() as u64) {
         warnings.push(format!("{} cannot split either", output::plural(more, "smaller region")));
@@ -37,7 +32,7 @@ pub(crate) fn warnings(report: &ClusterReport) -> Vec<String> {
 }
 
 fn revision_warning(report: &ClusterReport) -> Option<String> {
-    let percent = report.resilience.as_ref()?.revisions_used_percent;
+    let percent = report.resilience.revisions_used_percent;
     (percent >= REVISION_WARNING_PERCENT).then(|| {
         format!(
             "{percent} % of the revisions that each second supplies are in use, and at 100 % writes \

@@ -7,15 +7,15 @@
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use quorate_client::{Error, PlacementClient};
+use quorate_client::PlacementClient;
 use quorate_placement::core::cluster::nodes::Seat;
 use quorate_placement::core::health::holes::KEYS_WITHOUT_REGION;
 use quorate_placement::core::health::links;
 use quorate_proto::phrase::Subject;
 use quorate_proto::wire::placement::{MemberStatus, NeededStore, StoreStatus};
-use quorate_proto::{NodeId, RegionId, StoreId, store_state};
+use quorate_proto::{NodeId, RegionId, StoreId};
 
-use super::report::ClusterReport;
+use super::report::{ClusterReport, upgrade_advice};
 use crate::exit::CliResult;
 use crate::health;
 use crate::names::Intent;
@@ -64,7 +64,8 @@ pub(crate) async fn check_stop(placement: &PlacementClient, name: &str) -> CliRe
             Subject::Store(store) => store,
             Subject::Member(id) => {
                 let member = report.status.members.iter().find(|it| it.id == id.0);
-                return Ok(member_safety(&report, member.expect("names come from the report")));
+                let safety = member_safety(&report, member.expect("names come from the report"));
+                return Ok(with_upgrade_advice(&report, safety));
             }
         };
         let lacks_new_heartbeat = |entry: &StoreStatus| {
@@ -74,13 +75,10 @@ pub(crate) async fn check_stop(placement: &PlacementClient, name: &str) -> CliRe
         };
         let safety = process_safety(&report, store);
         if matches!(safety, StopSafety::Unsafe(_)) {
-            return Ok(safety);
+            return Ok(with_upgrade_advice(&report, safety));
         }
         let Some(late) = report.status.stores.iter().find(|it| lacks_new_heartbeat(it)) else {
-            return match report.resilience {
-                Some(_) => Ok(safety),
-                None => check_with_older_leader(placement, store).await,
-            };
+            return Ok(with_upgrade_advice(&report, safety));
         };
         if is_last_poll {
             let late = report.name_of(&health::store_id(late).to_string());
@@ -88,6 +86,16 @@ pub(crate) async fn check_stop(placement: &PlacementClient, name: &str) -> CliRe
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Adds to the reason what must happen before the process is restarted on this release.
+fn with_upgrade_advice(report: &ClusterReport, mut safety: StopSafety) -> StopSafety {
+    use StopSafety::{OnlyVoter, Safe, Unsafe};
+    if let Some(advice) = upgrade_advice(&report.status) {
+        let (Safe(reason) | OnlyVoter(reason) | Unsafe(reason)) = &mut safety;
+        *reason += &format!("; but {advice}");
+    }
+    safety
 }
 
 /// Decides for a store together with the placement member that runs in its process, if any.
@@ -152,70 +160,26 @@ fn member_safety(report: &ClusterReport, member: &MemberStatus) -> StopSafety {
 fn store_safety(report: &ClusterReport, store: StoreId) -> StopSafety {
     let (health, name) = (health::evaluate(report), report.names().name(store));
     let causes: String = health.problems.iter().map(|problem| format!("; {problem}")).collect();
-    let is_known = match report.resilience {
-        Some(_) => {
-            report.status.bootstrapped
-                && report.status.conditions.iter().all(|it| it.kind != KEYS_WITHOUT_REGION)
-        }
-        None => health.is_healthy(),
-    };
+    let is_known = report.status.bootstrapped
+        && report.status.conditions.iter().all(|it| it.kind != KEYS_WITHOUT_REGION);
     if !is_known {
         return StopSafety::Unsafe(format!("some regions may need {name}{causes}"));
     }
-    let mut needed = report.resilience.iter().flat_map(|it| &it.needed_stores);
-    region_safety(&name, needed.find(|it| it.store_id == store.0), &causes)
-}
-
-/// Decides from `needed`, which names a region that has no majority without `store`, if any.
-fn region_safety(store: &str, needed: Option<&NeededStore>, causes: &str) -> StopSafety {
-    match needed {
+    match report.resilience.needed_stores.iter().find(|it| it.store_id == store.0) {
         None => StopSafety::Safe(format!(
-            "without {store}, each of its regions keeps a majority of live, caught-up voters"
+            "without {name}, each of its regions keeps a majority of live, caught-up voters"
         )),
         Some(NeededStore { region_id, voters: 1, .. }) => {
-            StopSafety::OnlyVoter(format!("{store} has the only voter of {}", RegionId(*region_id)))
+            StopSafety::OnlyVoter(format!("{name} has the only voter of {}", RegionId(*region_id)))
         }
         Some(NeededStore { region_id, voters, remaining_voters, .. }) => {
             StopSafety::Unsafe(format!(
-                "without {store}, {} has {remaining_voters} of {voters} voters live, caught up and \
+                "without {name}, {} has {remaining_voters} of {voters} voters live, caught up and \
                  connected, which is not a majority{causes}",
                 RegionId(*region_id)
             ))
         }
     }
-}
-
-/// Checks a healthy cluster region by region. Used during an upgrade, if the placement leader is
-/// too old to report fault tolerance.
-async fn check_with_older_leader(
-    placement: &PlacementClient,
-    store: StoreId,
-) -> CliResult<StopSafety> {
-    let mut only_voter = None;
-    for info in placement.scan_regions("", "", 0).await? {
-        let id = info.region.id;
-        if info.region.peer_on(store).is_none() {
-            continue;
-        }
-        let explained = match placement.explain_region(id).await {
-            Ok(explained) => explained,
-            // The region has been merged since the scan.
-            Err(Error::Refused { .. }) => continue,
-            Err(error) => return Err(error.into()),
-        };
-        let mut behind = explained.replicas.iter().filter(|replica| {
-            replica.pending
-                || replica.silent_ms >= MAX_SILENCE_MS
-                || replica.store_state == store_state::DOWN
-        });
-        if let Some(peer) = behind.find_map(|it| it.peer.filter(|peer| peer.store_id != store.0)) {
-            return Ok(StopSafety::Unsafe(format!("{id} has not caught up on s{}", peer.store_id)));
-        }
-        if explained.target_voters == 1 {
-            only_voter = Some(NeededStore { region_id: id.0, voters: 1, ..NeededStore::default() });
-        }
-    }
-    Ok(region_safety(&store.to_string(), only_voter.as_ref(), ""))
 }
 
 #[cfg(test)]
@@ -252,7 +216,7 @@ mod tests {
         };
         let report = ClusterReport::new(
             StatusResponse { members, stores, ..Default::default() },
-            Some(resilience),
+            resilience,
         );
         member_safety(&report, &report.status.members[0])
     }

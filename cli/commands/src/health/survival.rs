@@ -55,7 +55,7 @@ pub(super) fn growth(report: &ClusterReport, survived: u64) -> Vec<Advice> {
     if (status.replicas as usize) < needed {
         steps.push(advice::set_replicas(needed));
     }
-    let ruled_voters = report.resilience.as_ref().map_or(0, |it| it.fewest_ruled_voters as usize);
+    let ruled_voters = report.resilience.fewest_ruled_voters as usize;
     if (1..needed).contains(&ruled_voters) {
         steps.push(advice::raise_rules(needed));
     }

@@ -33,7 +33,7 @@ fn cluster(seats: &[&str], store_failures: u32) -> ClusterReport {
         tolerated_store_failures: store_failures,
         ..Default::default()
     };
-    ClusterReport::new(status, Some(measured))
+    ClusterReport::new(status, measured)
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn a_failed_node_has_one_name_and_only_advice_that_would_be_accepted() {
         report.status.members[0].healthy = false;
         let (removal, repair_in_ms) = (removal.into(), 90_000);
         let outlook = StoreOutlook { store_id: 1, removal, repair_in_ms, replicas: 2 };
-        report.resilience.as_mut().unwrap().outlooks.push(outlook);
+        report.resilience.outlooks.push(outlook);
         let health = evaluate(&report);
         assert_eq!(health.problems, ["zone z1 is down", "h1 is silent (21 s)"]);
         health.advice.iter().map(ToString::to_string).collect::<Vec<_>>()
@@ -121,10 +121,9 @@ fn advice_for_an_abandoned_store_does_not_name_the_node_that_runs_in_its_place()
         cluster(&["voter", "voter", "voter", "none"], 1);
     status.stores[3].state = "Suspect".into();
     status.stores[3].store.as_mut().unwrap().address.clear();
-    let measured = resilience.as_mut().unwrap();
-    measured.nodes[3].address = "h3:2379".into();
+    resilience.nodes[3].address = "h3:2379".into();
     let removal = Removal::Accepted.into();
-    measured.outlooks.push(StoreOutlook { store_id: 4, removal, ..Default::default() });
+    resilience.outlooks.push(StoreOutlook { store_id: 4, removal, ..Default::default() });
     let advice = evaluate(&ClusterReport::new(status, resilience)).advice;
     assert_eq!(
         advice.iter().map(|it| format!("{}: {it}", it.subjects[0])).collect::<Vec<_>>(),

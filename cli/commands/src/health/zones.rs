@@ -22,8 +22,7 @@ use crate::output::{self, plural};
 /// Maximum number of stores without a zone that the status names.
 const MAX_NAMED: usize = 5;
 
-/// Returns whether the cluster survives the loss of any zone. Returns `None` if it has no zones, or
-/// placement's leader runs an older release.
+/// Returns whether the cluster survives the loss of any zone. Returns `None` if it has no zones.
 pub(super) fn survives(report: &ClusterReport) -> Option<bool> {
     tolerance(report).map(|zones| zones.risks.is_empty())
 }
@@ -188,7 +187,7 @@ fn describe(risk: &ZoneRisk) -> String {
 }
 
 fn tolerance(report: &ClusterReport) -> Option<&ZoneTolerance> {
-    report.resilience.as_ref()?.zones.as_ref()
+    report.resilience.zones.as_ref()
 }
 
 /// Iterates over the labels of a store whose keys a rule or a level can name.

@@ -11,6 +11,7 @@ use clap::{Arg, ArgMatches};
 use quorate_client::{PlacementClient, PlacementOptions};
 use quorate_commands::cluster::spawn::CHECK_FLAG;
 use quorate_commands::exit::{CliFailure, CliResult};
+use quorate_commands::health::report::upgrade_advice;
 use quorate_commands::settings::{EtcdConfig, Settings};
 use quorate_commands::{cert, runtime};
 use quorate_engine::EngineError;
@@ -124,6 +125,9 @@ async fn check_cluster(security: &Security, placement: &[String], is_called: boo
             "this program is too old for cluster_version {}; use the release that the cluster runs",
             status.cluster_version
         )));
+    }
+    if let Some(advice) = upgrade_advice(&status) {
+        return Err(CliFailure::error(advice.to_string()));
     }
     let own = security.status().tls_mode;
     let mut others = status.transports.iter().filter(|_| is_called);
