@@ -75,9 +75,7 @@ pub(crate) fn command() -> Command {
         .about("Show every setting that a process would start with")
         .subcommand_required(true)
         .subcommand(
-            show_command("node", "Show node settings")
-                .alias("start")
-                .args(settings::flags::<NodeConfig>()),
+            show_command("node", "Show node settings").args(settings::flags::<NodeConfig>()),
         )
         .subcommand(
             show_command("placement", "Show placement settings")

@@ -5,9 +5,8 @@ use std::time::{Duration, Instant};
 use quorate_client::PlacementClient;
 use quorate_placement::core::health::slow_stores::{STORE_FAILING, STORE_SLOW};
 use quorate_placement::core::leader::drains::STORE_DRAINED;
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::placement::DrainStoreRequest;
-use quorate_proto::{StoreId, reason, store_state};
+use quorate_proto::{StoreId, store_state};
 use serde_json::json;
 
 use super::common::AdminArgs;
@@ -86,10 +85,6 @@ async fn set_drained(
     drained: bool,
 ) -> CliResult<(StoreId, ClusterReport)> {
     let report = ClusterReport::fetch(placement).await?;
-    let (feature, version) = (Feature::LeaderEviction, report.status.cluster_version);
-    if !allows(version, feature) {
-        return Err(CliFailure::error(reason::command_needs_version(feature, version)));
-    }
     let store = match is_node {
         true => report.names().node(name, Intent::Operate)?,
         false => report.names().store(name, Intent::Operate)?,

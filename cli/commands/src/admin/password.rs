@@ -6,8 +6,6 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use quorate_etcd::core::access::has_any_key;
-use quorate_etcd::core::epoch::outside_context;
-use quorate_etcd::core::members;
 use quorate_etcd::core::passwords::{self, MAX_PASSWORD_BYTES};
 use quorate_proto::access::{AccessRules, Permissions, Principal};
 use quorate_proto::wire::access::{Password, PasswordList};
@@ -62,7 +60,7 @@ pub async fn password(command: PasswordCommand) -> CliResult {
             return output::emit(&table(list).render(common.output_args.format()));
         }
         PasswordCommand::Set { name, file, token_ttl, common } => {
-            check_name_and_gateways(&name, &common.connection).await?;
+            check_name(&name, &common.connection).await?;
             let text = terminal::run_blocking(move || read(file.as_deref())).await??;
             let all = common.connection.placement_client().await?.passwords(0).await?.passwords;
             let before = all.iter().find(|it| it.name == name).map(|it| it.token_ttl_ms);
@@ -78,9 +76,8 @@ pub async fn password(command: PasswordCommand) -> CliResult {
     output::emit_done(&table(list).render(common.output_args.format()))
 }
 
-async fn check_name_and_gateways(name: &str, connection: &ConnectArgs) -> CliResult {
-    let client = connection.client().await?;
-    let grants = client.placement().roles().await?.rules.unwrap_or_default();
+async fn check_name(name: &str, connection: &ConnectArgs) -> CliResult {
+    let grants = connection.placement_client().await?.roles().await?.rules.unwrap_or_default();
     // Names are audited, so etcdctl's NAME:PASSWORD must not pass for one.
     if name.contains(':') && !grants.bindings.iter().any(|grant| grant.name == name) {
         return Err(CliFailure::error(
@@ -96,15 +93,7 @@ async fn check_name_and_gateways(name: &str, connection: &ConnectArgs) -> CliRes
              it one with `quorate role grant NAME=write:etcd:PREFIX`"
         ));
     }
-    let context = outside_context(&client).await.map_err(crate::etcd::failure)?;
-    let gateways = members::all(&context).await.map_err(crate::etcd::failure)?;
-    match gateways.values().find(|it| it.is_running && !it.checks_passwords) {
-        Some(old) => Err(CliFailure::error(format!(
-            "the gateway {} runs a release without passwords; upgrade or stop it first",
-            old.url
-        ))),
-        None => Ok(()),
-    }
+    Ok(())
 }
 
 /// Reads the password from a file, from a pipe, or from the terminal. Blocks.

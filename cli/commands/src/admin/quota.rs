@@ -1,11 +1,10 @@
 //! `quorate quota`: size limits for prefixes, keyspaces and etcd's keys.
 
 use quorate_placement::core::replicated::settings::SettingUnit;
+use quorate_proto::KeyRange;
 use quorate_proto::keys::Scope;
 use quorate_proto::quota::{self, Measure};
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::placement::{Quota, QuotaChange, QuotaKeys, QuotaUsage};
-use quorate_proto::{KeyRange, reason};
 use serde_json::json;
 
 use super::common::AdminArgs;
@@ -116,22 +115,15 @@ pub async fn quota(command: QuotaCommand) -> CliResult {
         ),
     };
     let mut placement = common.connection.placement_client().await?;
-    if !is_confirmed && let Some(old) = find(&placement.quota_usage().await?, &change) {
-        let has_live_quotas =
-            allows(placement.status().await?.cluster_version, Feature::LiveQuotas);
-        if let Some(effect) = loosening(old, &change, has_live_quotas) {
-            terminal::require_consent(&effect).await?;
-            // The wait for the answer must not count towards `--timeout`.
-            placement = common.connection.placement_client().await?;
-        }
+    if !is_confirmed
+        && let Some(old) = find(&placement.quota_usage().await?, &change)
+        && let Some(effect) = loosening(old, &change)
+    {
+        terminal::require_consent(&effect).await?;
+        // The wait for the answer must not count towards `--timeout`.
+        placement = common.connection.placement_client().await?;
     }
     let all = placement.update_quota(&change).await?;
-    if find(&all, &change).is_some_and(|new| new.limit_bytes > 0 && !new.limits_live_data)
-        && !change.counts_old_versions
-    {
-        let reason = reason::version_too_low("limits on live data need", Feature::LiveQuotas);
-        output::note(&format!("this quota counts old versions for now, because {reason}"));
-    }
     if let Some(keys) = change.keys.filter(|it| !change.remove && quota::scope(it) == Scope::Plain)
     {
         let subject = ("this quota".to_owned(), KeyRange::with_prefix(&keys.prefix));
@@ -149,10 +141,10 @@ fn find<'a>(all: &'a [QuotaUsage], change: &QuotaChange) -> Option<&'a Quota> {
 }
 
 /// Describes the part of an existing limit that `change` drops, because it omits a flag.
-fn loosening(old: &Quota, change: &QuotaChange, has_live_quotas: bool) -> Option<String> {
+fn loosening(old: &Quota, change: &QuotaChange) -> Option<String> {
     let keys = quota::describe(&quota::keys(old));
     let limit = old.limit_bytes;
-    let counts_old_versions = has_live_quotas && !old.limits_live_data;
+    let counts_old_versions = !old.limits_live_data;
     if limit == 0 {
         None
     } else if change.limit_bytes == 0 {

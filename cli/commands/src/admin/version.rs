@@ -42,8 +42,8 @@ impl FirstReports {
             // A new placement leader has no report yet.
             let Some(last) = &store.last else { return true };
             let first = *self.0.entry((last.store_id, last.incarnation)).or_insert(last.sequence);
-            // The placement of an older release shows no acknowledgements.
-            last.answered.checked_sub(1).is_some_and(|acknowledged| acknowledged <= first)
+            // `answered` is one plus the acknowledged sequence number.
+            last.answered.saturating_sub(1) <= first
         };
         stores.iter().filter(|it| it.silent_ms < MAX_SILENCE_MS).filter(is_unconfirmed).count()
     }
@@ -70,8 +70,8 @@ mod tests {
     }
 
     #[test]
-    fn dead_stores_and_older_releases_are_not_awaited() {
+    fn a_dead_store_is_not_awaited_but_one_without_any_response_is() {
         let dead = StoreStatus { silent_ms: MAX_SILENCE_MS, ..store(1, 7, 7) };
-        assert_eq!(FirstReports::default().count_unconfirmed(&[dead, store(2, 0, 0)]), 0);
+        assert_eq!(FirstReports::default().count_unconfirmed(&[dead, store(2, 0, 0)]), 1);
     }
 }

@@ -21,8 +21,7 @@ pub(super) enum Verdict {
 /// The outcome of the call to one address.
 struct Answer<'a> {
     address: &'a str,
-    /// The advertised addresses of the nodes there, which have no cluster. They are empty for
-    /// releases up to 0.1.7.
+    /// The advertised addresses of the nodes there, which have no cluster.
     responders: Result<Vec<String>, Status>,
 }
 
@@ -53,7 +52,7 @@ fn judge(answers: &[Answer<'_>]) -> CliResult<Verdict> {
             Ok(_) if is_own(answer) || !are_advertised => continue,
             Ok(responders) => match responders.first() {
                 // A name for several nodes is not the address of any.
-                Some(sole) if !sole.is_empty() && responders.iter().all(|it| it == sole) => {
+                Some(sole) if responders.iter().all(|it| it == sole) => {
                     format!("the node that responds there advertises {sole}")
                 }
                 Some(_) | None => continue,
@@ -101,7 +100,6 @@ mod tests {
         let misdirected = waiting_for_b("the node that responds there advertises a");
         assert_eq!(verdict(Ok("a"), Ok("a")), misdirected);
         assert_eq!(verdict(Ok("public-a"), Ok("public-b")), Ok(Verdict::NoCluster));
-        assert_eq!(verdict(Ok("a"), Ok("")), Ok(Verdict::NoCluster), "an older release");
         assert_eq!(verdict(Ok("a"), Ok("a,c")), Ok(Verdict::NoCluster), "a name for several");
     }
 }

@@ -148,7 +148,7 @@ impl Founding {
             Err(status) => return Ok(self.has_cluster(&status)?.then_some(Verdict::HasCluster)),
         };
         if !response.has_asked_join {
-            // An older node would found a cluster without the silent ones.
+            // A node of 0.1.8 would found a cluster without the silent ones.
             response.join.retain(|it| !is_on_loopback(it) || is_on_loopback(&response.address));
             return awaited::ask(&self.dialer, &response.join).await.map(Some);
         }

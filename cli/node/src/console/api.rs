@@ -303,7 +303,7 @@ fn bad_request(why: impl ToString) -> (StatusCode, String) {
 fn http_error(error: Error) -> (StatusCode, String) {
     match error {
         Error::InvalidArgument(why) => bad_request(why),
-        // The region does not exist, or the leader's release lacks this RPC.
+        // The region does not exist.
         Error::Refused { reason, .. } => (StatusCode::NOT_FOUND, reason),
         error => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
     }

@@ -133,12 +133,11 @@ impl StoreSampler {
         };
         let mut client = PerformanceClient::new(channel.clone());
         let mut second = client.clone();
-        let (response, slow) = tokio::join!(client.sample(request), second.slow_requests(request));
-        // An older store lacks this RPC.
-        if let Ok(slow) = slow {
-            self.slow_requests.lock().insert(StoreId(request.store_id), slow.into_inner().requests);
-        }
-        Ok((channel, response.map_err(|status| status.to_string())?.into_inner()))
+        let (sample, slow) =
+            tokio::try_join!(client.sample(request), second.slow_requests(request))
+                .map_err(|status| status.to_string())?;
+        self.slow_requests.lock().insert(StoreId(request.store_id), slow.into_inner().requests);
+        Ok((channel, sample.into_inner()))
     }
 }
 

@@ -134,14 +134,13 @@ impl ConsoleSource {
             client.schedulers(),
             client.operators(0, true),
             client.quota_usage(),
-            // An older leader lacks this RPC.
-            async { Ok(client.gc_holds().await.ok()) }
+            client.gc_holds()
         )?;
         self.sampler.set_stores(&report.status);
         let newest = EventsRequest { limit: EVENTS, ..EventsRequest::default() };
         let newest = events::fetch_retained(client, newest).await?;
-        let backups = holds.zip(report.status.collection.as_ref());
-        let backups = backups.map(|(holds, gc)| self.backups.lock().update(holds, gc.now_ms));
+        let collection = report.status.collection.as_ref();
+        let backups = collection.map(|gc| self.backups.lock().update(holds, gc.now_ms));
         let cluster = json!({
             "status": status::to_json(&report, &health::evaluate(&report), clock),
             "store_details": store_details(&report.status),

@@ -214,8 +214,7 @@ impl Service<Request<Body>> for Dispatcher {
         {
             let (gateway, uri) = (Arc::clone(&self.gateway), request.uri().clone());
             let status = async move {
-                let status = gateway.placement()?.status().await.map_err(|it| it.to_string())?;
-                quorate_proto::transcode(&status).map_err(|error| error.to_string())
+                gateway.placement()?.status().await.map_err(|error| error.to_string())
             };
             return Box::pin(async move { Ok(pd_http::page(&caller, &uri, status).await) });
         }

@@ -11,7 +11,6 @@ use quorate_placement::core::driver::recovery::rebuild::{RebuiltPlacement, Survi
 use quorate_placement::core::replicated::command::PlacementMember;
 use quorate_placement::{MemberDataDir, PlacementError};
 use quorate_proto::clock_offset::describe_offset;
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::recovery::FenceRequest;
 use quorate_proto::{NodeId, Role, StoreId, Tso};
 use quorate_server::listen;
@@ -109,12 +108,10 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
              then run `quorate gc-hold remove {hold}`."
         ));
     }
-    if allows(rebuilt.cluster.version, Feature::Eras) {
-        output::note(
-            "warning: a rebuild ends all change feeds and watches, and any backup stream; \
-             `quorate backup stream --new-window` then continues with a new full backup",
-        );
-    }
+    output::note(
+        "warning: a rebuild ends all change feeds and watches, and any backup stream; \
+         `quorate backup stream --new-window` then continues with a new full backup",
+    );
     warn_of_clocks(&stores);
     if !args.apply {
         output::note("Nothing has changed yet. To rebuild, add --apply.");

@@ -215,11 +215,6 @@ async fn check_group(
             Err(status) => status,
         };
         match status.code() {
-            tonic::Code::Unimplemented => {
-                return Err(CliFailure::error(
-                    "the cluster runs a version without consistency checks; upgrade it first",
-                ));
-            }
             tonic::Code::FailedPrecondition
             | tonic::Code::PermissionDenied
             | tonic::Code::Unauthenticated => return Err(CliFailure::error(status.message())),

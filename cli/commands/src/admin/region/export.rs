@@ -127,7 +127,7 @@ impl StoreCalls {
             (|status| self.failure(store, &status), || Cutoff::after(Some(self.timeout)));
         let mut client =
             ReplicasClient::new(self.link(store).await?).max_decoding_message_size(usize::MAX);
-        // Only the stored form of a raw key has its expiry, in stores of every release.
+        // Only the stored form of a raw key has its expiry.
         let mut raw_keys = None;
         if part == Part::Raw {
             raw_keys = Some(RawKeys::new(self.placement.timestamp().await?.physical_ms));
@@ -180,9 +180,6 @@ impl StoreCalls {
     pub(super) fn failure(&self, store: StoreId, status: &Status) -> CliFailure {
         let name = self.names.argument(store);
         match status.code() {
-            Code::Unimplemented => {
-                CliFailure::error(format!("{name} runs a release before 0.1.6; upgrade it first"))
-            }
             Code::FailedPrecondition
             | Code::PermissionDenied
             | Code::Unauthenticated

@@ -16,9 +16,8 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use quorate_client::PlacementClient;
 use quorate_client::placement::RegionInfo;
-use quorate_placement::core::replicated::settings::{CLUSTER_VERSION_NAME, MANUAL_HOLD};
+use quorate_placement::core::replicated::settings::MANUAL_HOLD;
 use quorate_proto::keys::KeyKind;
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::placement::{ChangeReplicaRequest, SplitRegionRequest};
 use quorate_proto::{RegionId, StoreId};
 use serde_json::{Value, json};
@@ -334,8 +333,6 @@ async fn show(
 /// Returns for how long a manual transfer holds, if it does and placement responds.
 async fn manual_hold(placement: &quorate_client::PlacementClient) -> Option<std::time::Duration> {
     let settings = placement.settings().await.ok()?;
-    let number = |name: &str| settings.iter().find(|it| it.name == name)?.value.parse::<u32>().ok();
-    let (version, hold_ms) = (number(CLUSTER_VERSION_NAME)?, number(MANUAL_HOLD)?);
-    (allows(version, Feature::LeaderEviction) && hold_ms > 0)
-        .then(|| std::time::Duration::from_millis(hold_ms.into()))
+    let hold_ms = settings.iter().find(|it| it.name == MANUAL_HOLD)?.value.parse().ok()?;
+    (hold_ms > 0).then(|| std::time::Duration::from_millis(hold_ms))
 }

@@ -15,7 +15,6 @@ use quorate_proto::wire::consistency::{ListSavedRequest, SavedReplica};
 use quorate_proto::wire::metapb::StoreState;
 use quorate_proto::{KeyRange, RegionId, StoreId};
 use serde_json::json;
-use tonic::Code;
 
 use super::AdminArgs;
 use super::export::{StoreCalls, Subject};
@@ -111,12 +110,8 @@ pub(super) async fn list(stores: &StoreCalls, store: StoreId) -> CliResult<Vec<S
     let call = async {
         let mut client =
             ReplicasClient::new(stores.link(store).await?).max_decoding_message_size(usize::MAX);
-        match client.list_saved(ListSavedRequest {}).await {
-            Ok(listed) => Ok(listed.into_inner().replicas),
-            // Releases before 0.1.7 make no copies.
-            Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
-            Err(status) => Err(stores.failure(store, &status)),
-        }
+        let listed = client.list_saved(ListSavedRequest {}).await;
+        Ok(listed.map_err(|status| stores.failure(store, &status))?.into_inner().replicas)
     };
     let replicas = Cutoff::after(Some(stores.timeout)).run(call).await?;
     Ok(replicas.into_iter().map(|replica| StoredCopy { store, replica }).collect())
