@@ -18,7 +18,7 @@ pub struct ClockLead {
 }
 
 impl ClockLead {
-    /// Asks placement's leader. Returns `None` if it does not respond or runs an older release.
+    /// Asks placement's leader. Returns `None` if it does not respond.
     pub async fn measure(placement: &PlacementClient) -> Option<Self> {
         let sent_ms = wall_ms();
         let clock = placement.clock().await.ok()??;

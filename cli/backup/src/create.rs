@@ -8,7 +8,6 @@ use quorate_client::history::{HistoryGuard, is_fork};
 use quorate_client::{Client, Error};
 use quorate_proto::Tso;
 use quorate_proto::access::{BACKUP_HOLD, BACKUP_SERVICE};
-use quorate_proto::version::{Feature, allows};
 use tokio::{sync::mpsc, task::JoinHandle};
 
 use crate::chunk::Chunker;
@@ -23,7 +22,7 @@ use crate::restore::CHECKPOINT_KEY;
 use crate::revisions::EtcdRevisions;
 use crate::throttle::ByteThrottle;
 use crate::upload::ChunkUploader;
-use crate::{CHECKPOINT_EVERY, configuration, join_task, marker, max_transfers, require_version};
+use crate::{CHECKPOINT_EVERY, configuration, join_task, marker, max_transfers};
 
 /// How long an interrupted backup holds back the GC safe point and can be resumed.
 const HOLD_TTL: Duration = BACKUP_HOLD;
@@ -71,7 +70,6 @@ type ChunkUpload = JoinHandle<BackupResult<(ChunkEntry, u64)>>;
 pub struct BackupJob {
     options: BackupOptions,
     client: Client,
-    cluster_version: u32,
     pub(crate) repository: Repository,
     pub(crate) encryption: EncryptionGuard,
 }
@@ -91,16 +89,15 @@ pub struct CreatedBackup {
 }
 
 impl BackupJob {
-    /// Checks that the cluster can be backed up, and prepares the repository for its backups.
+    /// Prepares the repository for the cluster's backups.
     pub async fn open(
         target: BackupTarget,
         client: Client,
         options: BackupOptions,
     ) -> BackupResult<Self> {
         let BackupTarget { root, key, repository } = target;
-        let cluster_version = require_version(&client, Feature::Transactions).await?;
         let encryption = EncryptionGuard::new(root, key, client.cluster_id()).await?;
-        Ok(Self { options, client, cluster_version, repository, encryption })
+        Ok(Self { options, client, repository, encryption })
     }
 
     /// Takes a backup, or resumes an unfinished one.
@@ -267,8 +264,7 @@ impl BackupJob {
                 self.read(&manifest, &history, uploads),
                 self.record(manifest.clone(), &history, uploading),
             );
-            let ((), (scanned, bytes)) =
-                scan.await.map_err(|failure| with_hint(failure, self.cluster_version))?;
+            let ((), (scanned, bytes)) = scan.await.map_err(with_hint)?;
             (manifest, written) = (scanned, written + bytes);
             // Without placement, the backup could neither be checked for a fork nor be a base.
             let finished = self.client.placement().timestamp().await;
@@ -445,16 +441,10 @@ fn forked_error() -> BackupError {
     BackupError::new("the cluster's history has forked during the backup: run the command again")
 }
 
-/// Adds advice to a failed backup. Without [`Feature::RawExtensions`], a store may be
-/// too old to return expiry times, and then rejects the scan.
-fn with_hint(mut failure: BackupError, cluster_version: u32) -> BackupError {
+/// Adds advice to a failed backup.
+fn with_hint(failure: BackupError) -> BackupError {
     if failure.cause.as_deref().is_some_and(is_fork) {
         return forked_error();
-    }
-    let is_refused = matches!(failure.cause.as_deref(), Some(Error::Refused { .. }));
-    if is_refused && !allows(cluster_version, Feature::RawExtensions) {
-        failure.message +=
-            "; a store may run a version without backup support and must be upgraded";
     }
     with_resume_hint(failure)
 }

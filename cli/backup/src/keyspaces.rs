@@ -2,13 +2,11 @@
 
 use quorate_client::Client;
 use quorate_proto::Tso;
-use quorate_proto::version::Feature;
 use quorate_proto::wire::placement::keyspace_entry::State;
 use quorate_proto::wire::placement::{KeyspaceChange, KeyspaceEntry};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{BackupError, BackupResult};
-use crate::require_version;
 
 /// A keyspace in a manifest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,7 +59,6 @@ pub(crate) async fn check(client: &Client, saved: &[SavedKeyspace]) -> BackupRes
     if saved.is_empty() {
         return Ok(());
     }
-    require_version(client, Feature::Keyspaces).await?;
     for existing in client.placement().keyspaces().await? {
         let conflicts = |it: &&SavedKeyspace| match (it.id == existing.id, it.name == existing.name)
         {

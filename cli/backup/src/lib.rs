@@ -57,9 +57,6 @@ mod upload;
 
 use std::time::Duration;
 
-use quorate_client::Client;
-use quorate_proto::reason;
-use quorate_proto::version::{Feature, allows};
 use tokio::task::JoinHandle;
 
 use crate::error::{BackupError, BackupResult};
@@ -69,22 +66,6 @@ const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
 /// Returns the maximum number of concurrent chunk transfers. Each compresses on a thread of its own.
 fn max_transfers() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from).clamp(4, 16)
-}
-
-/// Fails if the cluster version does not allow `feature`. Returns a lower bound of the version.
-pub async fn require_version(client: &Client, feature: Feature) -> BackupResult<u32> {
-    let with_roles = Feature::RolesAndRestore.since();
-    let version = match client.placement().status().await {
-        Ok(status) => status.cluster_version,
-        // Reading the status requires the `monitor` role. A permission error shows that the cluster
-        // enforces roles, so its version allows them.
-        Err(error) if error.is_permission_denied() && allows(with_roles, feature) => with_roles,
-        Err(error) => return Err(error.into()),
-    };
-    match allows(version, feature) {
-        true => Ok(version),
-        false => Err(BackupError::new(reason::command_needs_version(feature, version))),
-    }
 }
 
 async fn join_task<T>(task: JoinHandle<T>) -> BackupResult<T> {

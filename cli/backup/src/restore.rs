@@ -251,7 +251,7 @@ async fn first_key(client: &Client, prefix: &[u8]) -> BackupResult<Option<Bytes>
 
 impl RestoreJob {
     /// Selects the backup and the log segments, and checks that they can be restored. Writes
-    /// nothing. The cluster version must allow `Feature::RolesAndRestore`.
+    /// nothing.
     pub async fn prepare(
         repository: Repository,
         client: Client,

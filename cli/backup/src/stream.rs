@@ -15,7 +15,6 @@ use quorate_client::history::{FORKED, HistoryGuard, is_fork};
 use quorate_client::{Client, Timestamp};
 use quorate_proto::Tso;
 use quorate_proto::access::BACKUP_SERVICE;
-use quorate_proto::version::Feature;
 
 use crate::capture::{ChangeCapture, StreamError};
 use crate::change_log::{self, ChangeLogs, show_end};
@@ -24,12 +23,12 @@ use crate::configuration::log::ConfigurationLog;
 use crate::create::BackupJob;
 use crate::error::{BackupError, BackupResult};
 use crate::integrity::{ChunkChecker, Evidence};
+use crate::keyspaces;
 use crate::protocol::SharedFiles as _;
 use crate::repository::Repository;
 use crate::segment::{BAD_CHECKSUM, Segment, SegmentName};
 use crate::stream_metrics::StreamMetrics;
 use crate::timeline::{BaseBackup, Timeline};
-use crate::{keyspaces, require_version};
 
 /// How long a stream that is ending waits for the remaining changes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,21 +67,14 @@ pub struct StreamJob {
 }
 
 impl StreamJob {
-    /// Checks that the cluster can be followed. `backups` takes the bases of the log.
-    pub async fn open(
+    /// Creates a stream. `backups` takes the bases of the log.
+    pub fn new(
         backups: BackupJob,
         client: Client,
         options: StreamOptions,
         metrics: Arc<Mutex<StreamMetrics>>,
-    ) -> BackupResult<Self> {
-        // The log needs stores that record the time of each change to a watched raw key.
-        match require_version(&client, Feature::TimedWatches).await {
-            // The `read` role cannot see `cluster_version`. Continue, because the stores check it
-            // too.
-            Err(failure) if is_denied(&failure) => {}
-            checked => checked.map(drop)?,
-        }
-        Ok(Self {
+    ) -> Self {
+        Self {
             options,
             last: Cell::new(SegmentName::origin(client.cluster_id(), Tso::ZERO)),
             configurations: ConfigurationLog::new(client.clone(), backups.repository.clone()),
@@ -92,7 +84,7 @@ impl StreamJob {
             metrics,
             run_id: format!("{:016x}", rand::random::<u64>()),
             is_stopping: Cell::new(false),
-        })
+        }
     }
 
     /// Writes the log until `stop` resolves, and then stores the changes up to that time.

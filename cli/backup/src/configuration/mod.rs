@@ -54,7 +54,7 @@ pub(crate) fn excludes_older_releases(cluster_version: u32) -> bool {
     allows(cluster_version, Feature::ConfigurationInBackups)
 }
 
-/// Returns the configuration for a manifest, or `None` if placement is too old to provide it.
+/// Returns the configuration for a manifest, or `None` if placement runs 0.1.8, which has none.
 pub(crate) async fn read(
     client: &Client,
     repository: &Repository,

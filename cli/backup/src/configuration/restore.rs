@@ -10,7 +10,6 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::{Client, Error, Timestamp};
 use quorate_proto::StoreId;
 use quorate_proto::text::plural;
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::access::RoleChange;
 use quorate_proto::wire::placement::{
     CheckRestoreRequest, KeyspaceChange, Quota, QuotaChange, RestoreSettingsRequest,
@@ -74,7 +73,7 @@ impl ConfigurationRestore {
     }
 
     /// Fails if the configuration must not be set in this cluster. Changes nothing. Returns false if
-    /// placement is too old to set it, and it has nothing but `replicas`.
+    /// placement runs 0.1.8, which cannot set it, and it has nothing but `replicas`.
     pub(crate) async fn check(&self) -> BackupResult<bool> {
         let saved = &self.saved;
         let request = CheckRestoreRequest {
@@ -112,9 +111,10 @@ impl ConfigurationRestore {
         stream::iter(changes).buffer_unordered(CONCURRENT_CHANGES).try_collect::<()>().await?;
         restored.extend((!passwords.is_empty()).then(|| plural(passwords.len(), "password")));
 
-        let changes = saved.quotas.iter().map(async |quota| {
-            placement.update_quota(&quota_change(quota, saved.cluster_version)).await.map(drop)
-        });
+        let changes = saved
+            .quotas
+            .iter()
+            .map(async |quota| placement.update_quota(&quota_change(quota)).await.map(drop));
         stream::iter(changes).buffer_unordered(CONCURRENT_CHANGES).try_collect::<()>().await?;
         restored.extend((!saved.quotas.is_empty()).then(|| plural(saved.quotas.len(), "quota")));
 
@@ -253,14 +253,12 @@ impl RuleProgress {
     }
 }
 
-/// Returns the change that sets a quota of a cluster at `cluster_version`. As in an upgrade, the
-/// quota stops counting old versions if that cluster offered no choice.
-pub(super) fn quota_change(quota: &Quota, cluster_version: u32) -> QuotaChange {
+/// Returns the change that sets a quota.
+fn quota_change(quota: &Quota) -> QuotaChange {
     QuotaChange {
         keys: quota.keys.clone(),
         limit_bytes: quota.limit_bytes,
-        counts_old_versions: !quota.limits_live_data
-            && allows(cluster_version, Feature::LiveQuotas),
+        counts_old_versions: !quota.limits_live_data,
         remove: false,
     }
 }

@@ -9,7 +9,7 @@ use quorate_proto::wire::placement::{Quota, SavedConfiguration, SavedSetting};
 
 use super::ManifestConfiguration;
 use super::log::{as_of, find};
-use super::restore::{RuleProgress, quota_change};
+use super::restore::RuleProgress;
 use crate::bucket::BucketOptions;
 use crate::manifest::{BackupFormat, BackupManifest, verify_checksum};
 use crate::observer::Silent;
@@ -68,17 +68,6 @@ fn the_hash_in_a_base_is_used_only_while_the_password_is_unchanged() {
         as_of(25, vec![base.clone(), logged]).unwrap().passwords.remove(0).hash
     };
     assert_eq!([10, 20].map(hash), ["hash", ""]);
-}
-
-#[test]
-fn a_quota_counts_old_versions_only_if_that_was_a_choice() {
-    let counts_old_versions = |(limits_live_data, version)| {
-        quota_change(&Quota { limits_live_data, ..Quota::default() }, version).counts_old_versions
-    };
-    assert_eq!(
-        [(false, 18), (false, 19), (true, 19)].map(counts_old_versions),
-        [false, true, false]
-    );
 }
 
 #[test]

@@ -4,12 +4,10 @@ use std::str::FromStr;
 use std::time::Instant;
 
 use quorate_backup::change_log::{show_end, show_time};
-use quorate_backup::require_version;
 use quorate_backup::restore::{ReplayedLog, RestoreJob, RestoreOptions, RestoredBackup};
 use quorate_backup::restore_point::{RestorePoint, TimeForm};
 use quorate_client::{Client, ClientOptions, Timestamp};
 use quorate_proto::Tso;
-use quorate_proto::version::Feature;
 use serde_json::json;
 
 use super::repository::RepositoryArgs;
@@ -102,7 +100,6 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
     let repository = args.from.open().await?;
     let options = ClientOptions { batch_concurrency: 4, ..ClientOptions::default() };
     let client = args.connection.client_with(options).await?;
-    require_version(&client, Feature::RolesAndRestore).await?;
     let client = client.with_deadline(args.connection.given_timeout().unwrap_or(STEP_TIMEOUT));
     let show_at = if matches!(args.at, Some(RestoreTime::Time(_))) { show_time } else { show_end };
     let at = match args.at {

@@ -45,7 +45,7 @@ pub(super) async fn stream(args: &BackupStreamArgs) -> CliResult {
     let client = args.source.connection.client().await?;
     let BackupStreamArgs { interval, gc_hold, new_window, .. } = *args;
     let options = StreamOptions { interval, gc_hold, new_window };
-    let job = StreamJob::open(backups, client, options, metrics).await?;
+    let job = StreamJob::new(backups, client, options, metrics);
     Ok(job.run_until(terminal::exit_signal()?).await?)
 }
 

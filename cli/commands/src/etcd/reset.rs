@@ -4,7 +4,6 @@ use quorate_client::Client;
 use quorate_etcd::core::epoch::{self, ResetOptions};
 use quorate_etcd::core::error::Error;
 use quorate_etcd::core::revision::Spacing;
-use quorate_proto::version::Feature;
 use serde_json::json;
 
 use crate::backup;
@@ -72,7 +71,6 @@ pub(super) async fn connect(connection: &ConnectArgs) -> CliResult<Client> {
     if client.cluster_id() == 0 {
         return Err(CliFailure::unavailable("the cluster is still starting; try again"));
     }
-    quorate_backup::require_version(&client, Feature::AlignedCommits).await?;
     if client.get(quorate_backup::restore::CHECKPOINT_KEY).await?.is_some() {
         return Err(CliFailure::error(
             "a restore into this cluster is unfinished: wait for it, or run it again",
