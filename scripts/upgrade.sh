@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Tests a rolling upgrade from an older commit to this checkout under a checked load, and then attempts
-# a downgrade. Needs the git history.
+# Tests an upgrade from an older commit to this checkout: a rolling one under a checked load if that
+# release can run beside this one, and otherwise one that stops all processes. Needs the git history.
 #
 #   scripts/upgrade.sh [--build-only] [COMMIT]      default: f1725df, the oldest release
 #
@@ -52,5 +52,12 @@ if [ -n "$build_only" ]; then
     exit
 fi
 set_up
+# Prints a constant of the sources. $1: its name, $2: the commit, if not this checkout.
+constant() { git -C "$QUORATE_ROOT" grep -hoE "const $1: u32 = [0-9]+" "${@:2}" -- '*.rs' | sed 's/.* //'; }
+if [ "$(constant KNOWN_VERSION "$commit")" -ge "$(constant FLOOR_VERSION)" ]; then
+    tests=(upgrade::rolling:: upgrade::stored_features:: upgrade::lower_version:: procedures::an_upgrade)
+else
+    tests=(upgrade::stopped:: procedures::a_stopped_upgrade)
+fi
 QUORATE_PROGRAM="$(realpath "$QUORATE")" QUORATE_OLDER_PROGRAM="$older" \
-    cargo_real_time test --test process -- upgrade:: procedures::an_upgrade --include-ignored --nocapture
+    cargo_real_time test --test process -- "${tests[@]}" --include-ignored --nocapture

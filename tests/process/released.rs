@@ -1,6 +1,7 @@
-//! Data written by earlier releases opens without loss. Each archive in `tests/released` is the
-//! `quorate up` directory of the commit in its name. An archive whose name ends in `-backup` holds
-//! only a backup, and one that ends in `-killed` has [lagging replicas](killed).
+//! Data written by earlier releases opens without loss, and without any command. Each archive in
+//! `tests/released` is the `quorate up` directory of the commit in its name. An archive whose name
+//! ends in `-backup` holds only a backup, and one that ends in `-killed` has
+//! [lagging replicas](killed).
 
 mod killed;
 mod lost_placement;
@@ -14,20 +15,22 @@ use quorate_etcd::pb::{AuthenticateRequest, PutRequest, RangeRequest};
 use quorate_etcd::pb::{auth_client::AuthClient, kv_client::KvClient};
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::memcomparable::encode;
-use quorate_test_support::{UpCluster, until};
+use quorate_proto::version::FLOOR_VERSION;
+use quorate_test_support::{CommandOutput, UpCluster, until};
 use serde_json::Value;
 use tonic::{Code, Request};
 
 use crate::RECOVERY_TIMEOUT;
 use crate::etcd::channel_to;
 use crate::rules::{await_replicas, json};
+use crate::upgrade::{listed_version, raise_version};
 
 /// Held while a test uses the ports of the oldest archive, which two tests open.
 static OLDEST_PORTS: Mutex<()> = Mutex::new(());
 
 /// Unpacks a release's data directory. Its processes listen on fixed ports from 21090, because
 /// initial placement members cannot change their addresses.
-fn unpack(commit: &str, into: &Path) {
+pub(crate) fn unpack(commit: &str, into: &Path) {
     let archive =
         Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../released/{commit}.tar.gz"));
     std::fs::create_dir_all(into).unwrap();
@@ -43,16 +46,16 @@ fn stdout_of(up: &UpCluster, line: &str) -> String {
 
 /// Asserts that a scan has printed the 600 keys that every archive has.
 #[track_caller]
-fn assert_numbered_keys(pairs: &str) {
+pub(crate) fn assert_numbered_keys(pairs: &str) {
     let lines: Vec<String> = (0..600).map(|n| format!("key/{n:04}\tvalue {n}")).collect();
     assert_eq!(pairs.lines().collect::<Vec<_>>(), lines);
 }
 
-/// Checks placement and every region, and returns the rows. Repeats a check only if it is
-/// incomplete, because a later one would find a divergent replica rebuilt.
-fn assert_consistent(up: &UpCluster, flags: &[&str]) -> Vec<Value> {
+/// Checks placement and every region with the CLI `run`, and returns the rows. Repeats a check only
+/// if it is incomplete, because a later one would find a divergent replica rebuilt.
+pub(crate) fn assert_consistent(run: impl Fn(&[&str]) -> CommandOutput) -> Vec<Value> {
     until("all replicas have caught up", RECOVERY_TIMEOUT, || {
-        let output = up.run(&[&["region", "check", "all", "-o", "json"], flags].concat());
+        let output = run(&["region", "check", "all", "-o", "json"]);
         let rows: Vec<Value> = serde_json::from_str(&output.stdout).map_err(|_| &output.stderr)?;
         for row in &rows {
             assert!(row["verdict"] != "divergent" && row["verdict"] != "unresolved", "{row}");
@@ -61,15 +64,42 @@ fn assert_consistent(up: &UpCluster, flags: &[&str]) -> Vec<Value> {
     })
 }
 
+/// Unpacks an archive and starts it, which must raise its cluster version to the floor.
+fn start(archive: &str) -> UpCluster {
+    let up = UpCluster::new();
+    unpack(archive, &up.data);
+    up.up(&[]).with_code(0);
+    assert_eq!(listed_version(|arguments| up.run(arguments)), FLOOR_VERSION);
+    up
+}
+
+/// Raises the cluster version to the newest one, and restarts the cluster.
+fn raise_and_restart(up: &UpCluster) {
+    raise_version(KNOWN_VERSION, |arguments| up.run(arguments));
+    up.down().with_code(0);
+    up.up(&[]).with_code(0);
+}
+
+/// Asserts that a watch from a position that a release has saved gets the put that followed it. The
+/// regions keep that change for an hour after the archive was made. Later the watch must report
+/// `missed`, and never skip the change silently.
+#[track_caller]
+fn assert_watch_resumes(up: &UpCluster, saved: &str, key: &str, value: &str) {
+    let revision = std::fs::read_to_string(up.data.join(saved)).unwrap();
+    let output = up.run(&["kv", "watch", "--revision", revision.trim(), "--limit", "1"]);
+    let expected =
+        [(0, format!("put\t{key}\t{value}\n")), (2, format!("missed\t{key}\t{key}\\x00\n"))];
+    let event = (output.code, output.stdout);
+    assert!(expected.contains(&event), "{event:?}: {}", output.stderr);
+}
+
 /// Starts a release's cluster and checks its data.
 fn open(commit: &str) -> UpCluster {
     open_with_regions(commit, 5)
 }
 
 fn open_with_regions(commit: &str, region_count: usize) -> UpCluster {
-    let up = UpCluster::new();
-    unpack(commit, &up.data);
-    up.up(&[]).with_code(0);
+    let up = start(commit);
 
     // The keys were written before and after splits and merges.
     let pairs = up
@@ -81,6 +111,7 @@ fn open_with_regions(commit: &str, region_count: usize) -> UpCluster {
     assert_eq!(regions.lines().count(), region_count, "{regions}");
     let settings = up.run(&["settings", "list", "-o", "plain"]).with_code(0).stdout;
     assert!(settings.contains("\nmerge.min_age_ms\t7200000\t"), "{settings}");
+    assert_consistent(|arguments| up.run(arguments));
 
     up
 }
@@ -89,7 +120,6 @@ fn open_with_regions(commit: &str, region_count: usize) -> UpCluster {
 fn check_cluster_and_restored_backup(up: &UpCluster) {
     let stdout_of = |arguments: &[&str]| up.run(arguments).with_code(0).stdout;
     assert_eq!(stdout_of(&["kv", "get", "visits"]), "42\n");
-    stdout_of(&["settings", "set", "cluster_version=10"]);
     let backups = up.data.join("backups");
     stdout_of(&["backup", "restore", backups.to_str().unwrap(), "latest", "--into-prefix", "old/"]);
     for prefix in ["", "old/"] {
@@ -139,12 +169,11 @@ fn version_19_cluster_keeps_its_quotas_and_extends_its_repository() {
 /// 10 KB for `logs/`, which holds one value of 2 KB. The name `vault` has a password, and may write
 /// etcd's keys under `/vault/`. There are no certificates, which would expire: `up` creates them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn version_18_cluster_keeps_the_meaning_of_its_rule_quotas_and_password() {
+async fn version_18_cluster_keeps_its_rule_quotas_and_password() {
     let up = open_with_regions("23376213", 11);
     let run = |line: &str| up.run(&Vec::from_iter(line.split(' ')));
     let gateway = up.manifest_values("address").pop().unwrap();
     let dialer = Dialer::tls(TlsFiles::new(up.data.join("certs/ca.crt"))).unwrap();
-    let rewrite = format!("kv put --txn logs/1 {}", "v".repeat(2_000));
     let check = async || {
         await_replicas(
             &up,
@@ -169,20 +198,14 @@ async fn version_18_cluster_keeps_the_meaning_of_its_rule_quotas_and_password() 
         assert_eq!(log_in("wrong").await.unwrap_err().code(), Code::InvalidArgument);
     };
     check().await;
-    until("old versions fill the quota", RECOVERY_TIMEOUT, || {
-        let output = run(&rewrite);
-        output.stderr.contains("--count-old-versions").then_some(()).ok_or(output.stderr)
+    // The raise to the floor converts the quotas, as an administrator's raise does.
+    until("the quotas limit live data", RECOVERY_TIMEOUT, || {
+        let quotas = json(&up, &["quota", "list"]);
+        let counts = Vec::from_iter(quotas.as_array().unwrap().iter().map(|it| &it["counts"]));
+        if counts == ["live", "live"] { Ok(()) } else { Err(quotas.to_string()) }
     });
-    let warning = run("quota set logs/ --size 10KB").with_code(0).stderr;
-    assert!(warning.contains("counts old versions") && warning.contains("cluster_version=19"));
     check_upgrade(&up);
     check().await;
-
-    // The raise has converted the quotas.
-    until("only the newest version counts", RECOVERY_TIMEOUT, || {
-        let output = run(&rewrite);
-        (output.code == 0).then_some(()).ok_or(output.stderr)
-    });
 }
 
 /// The archive has two rules for one voter: one for `patients/`, and one for the transactional keys
@@ -204,8 +227,7 @@ fn version_17_cluster_moves_no_data_until_its_rules_are_corrected() {
         assert_eq!(status["rule_warnings"], serde_json::json!([warning]));
         status["advice"].to_string()
     };
-    assert!(assert_nothing_moved().contains("`quorate settings set cluster_version=18`"));
-    up.run(&["settings", "correct-rules"]).assert_fails(1, &["cluster_version=18"]);
+    assert_nothing_moved();
 
     let settings = json(&up, &["settings", "list"]);
     let mut settings = settings.as_array().unwrap().iter();
@@ -215,9 +237,7 @@ fn version_17_cluster_moves_no_data_until_its_rules_are_corrected() {
         up.run(&["settings", "set", &setting]).with_code(0).stderr
     };
     let raise = format!("settings set cluster_version={KNOWN_VERSION}");
-    up.run(&Vec::from_iter(raise.split(' ')))
-        .assert_fails(1, &["cluster_version=18", "correct-rules", "`for raw`"]);
-    run("settings set cluster_version=18").with_code(0);
+    up.run(&Vec::from_iter(raise.split(' '))).assert_fails(1, &["correct-rules", "`for raw`"]);
     assert!(set_rules("").contains("misses the transactional keys"));
     let ranges = run("settings correct-rules --dry-run -o plain").stdout;
     assert!(
@@ -311,9 +331,7 @@ fn check_upgrade(up: &UpCluster) {
     let watch_stderr =
         up.run(&["kv", "watch", "--txn", "account", "--limit", "0"]).with_code(0).stderr;
     let position = &watch_stderr[watch_stderr.rfind("--").unwrap()..];
-    stdout_of(up, &format!("settings set cluster_version={KNOWN_VERSION}"));
-    up.down().with_code(0);
-    up.up(&[]).with_code(0);
+    raise_and_restart(up);
     check();
     stdout_of(up, "kv put --txn account after");
     let commit =
@@ -323,11 +341,9 @@ fn check_upgrade(up: &UpCluster) {
 
 /// This archive also has a transactional key, and an encrypted backup (format 3) with its key.
 #[test]
-fn version_11_cluster_upgrades_and_then_has_a_change_feed() {
+fn version_11_cluster_has_a_change_feed_and_restores_its_backup() {
     let up = open("e8b9ba6");
     let run = |line: &str| up.run(&Vec::from_iter(line.split(' ')));
-    run("kv watch --txn --limit 0").assert_fails(1, &["cluster_version=12"]);
-    run("settings set cluster_version=12").with_code(0);
     let watch_stderr = run("kv watch --txn --limit 0").with_code(0).stderr;
     run("kv put --txn account after").with_code(0);
     let after = watch_stderr.split_whitespace().last().unwrap();
@@ -351,13 +367,7 @@ fn version_10_cluster_upgrades_with_disjoint_watched_keys() {
     for name in ["a", "z"] {
         let key = format!("watched/{name}");
         put(&key, "after");
-        let output = next(&std::fs::read_to_string(up.data.join("revisions").join(name)).unwrap());
-        // The regions stop recording changes for these watches about an hour after the archive was
-        // made. After that the watch must report `missed`, and never skip the write silently.
-        let expected =
-            [(0, format!("put\t{key}\tafter\n")), (2, format!("missed\t{key}\t{key}\\x00\n"))];
-        let event = (output.code, output.stdout);
-        assert!(expected.contains(&event), "{event:?}: {}", output.stderr);
+        assert_watch_resumes(&up, &format!("revisions/{name}"), &key, "after");
     }
     assert_eq!(up.run(&["kv", "get", "watched/m"]).with_code(0).stdout, "before\n");
     for key in ["watched/m", "watched/a", "watched/z"] {
@@ -392,54 +402,39 @@ fn a_cluster_of_version_9_keeps_expiries_and_transactions_and_so_does_its_backup
 }
 
 #[test]
-fn version_7_cluster_gets_cas_ttls_and_watches_after_the_upgrade() {
+fn version_7_cluster_has_counters_and_ttls() {
     let up = open("09dba6d");
     up.run(&["kv", "put", "visits", "41"]).with_code(0);
     let increment = ["kv", "incr", "visits", "--operation", "first", "-o", "plain"];
-    up.run(&increment).assert_fails(1, &["cluster_version=8"]);
-    up.run(&["settings", "set", "cluster_version=8"]).with_code(0);
     let assert_incremented_once = || assert_eq!(up.run(&increment).with_code(0).stdout, "42\n");
     assert_incremented_once();
     up.run(&["kv", "put", "session", "ada", "--ttl", "1day"]).with_code(0);
-    up.run(&["settings", "set", "cluster_version=9"]).with_code(0);
-    up.down().with_code(0);
-    up.up(&[]).with_code(0);
+    raise_and_restart(&up);
     assert_incremented_once();
     let left = up.run(&["kv", "ttl", "session"]).with_code(0).stdout;
     assert!(left.trim().parse::<u64>().is_ok_and(|seconds| seconds > 0), "{left}");
-    up.run(&["settings", "set", "cluster_version=8"]).assert_fails(1, &["cannot be lowered"]);
+    up.run(&["settings", "set", &format!("cluster_version={FLOOR_VERSION}")])
+        .assert_fails(1, &["cannot be lowered"]);
 }
 
 #[test]
-fn version_6_cluster_gets_transactions_after_the_upgrade() {
+fn version_6_cluster_has_transactions() {
     let up = open("b60c4ca");
-    let refused = up.run(&["txn", "locks"]);
-    assert!(
-        refused.code != 0 && refused.stderr.contains("cluster_version=7"),
-        "{}",
-        refused.stderr
-    );
-    up.run(&["settings", "set", "cluster_version=7"]).with_code(0);
     up.run(&["bench", "--target", "transactions", "--keys", "50", "--load", "--prepare"])
         .with_code(0);
-    up.down().with_code(0);
-    up.up(&[]).with_code(0);
+    raise_and_restart(&up);
     assert_eq!(up.run(&["kv", "get", "large", "--raw"]).with_code(0).stdout.len(), 2 << 20);
 }
 
 #[test]
-fn version_5_cluster_upgrades() {
+fn version_5_cluster_takes_large_values() {
     let _ports = OLDEST_PORTS.lock().unwrap_or_else(PoisonError::into_inner);
     let up = open("f1725df");
-    // The old value size limit of 1 MiB applies until the cluster version is raised.
+    // That release limited values to 1 MiB.
     let large = up.home().join("large");
     std::fs::write(&large, vec![b'v'; 2 << 20]).unwrap();
-    let put = ["kv", "put", "large", "--file", "large"];
-    up.run(&put).assert_fails(1, &["1048576"]);
-    up.run(&["settings", "set", "cluster_version=7"]).with_code(0);
-    up.run(&put).with_code(0);
-    up.down().with_code(0);
-    up.up(&[]).with_code(0);
+    stdout_of(&up, "kv put large --file large");
+    raise_and_restart(&up);
     assert_eq!(up.run(&["kv", "get", "large", "--raw"]).with_code(0).stdout.len(), 2 << 20);
     assert_eq!(up.run(&["kv", "get", "key/0599"]).with_code(0).stdout, "value 599\n");
 }

@@ -86,6 +86,11 @@ impl Machines {
         }
     }
 
+    /// Selects the program under test for a node's next start.
+    pub(super) fn install(&mut self, host: usize) {
+        self.installed[host - 1] = self.path("quorate");
+    }
+
     /// Starts a node, and waits until it notifies its supervisor.
     pub(super) fn start(&mut self, host: usize) {
         self.start_with(host, &[]);
@@ -122,9 +127,7 @@ impl Machines {
             };
             for command in commands.split(" && ") {
                 match command {
-                    "apt install ./quorate_*.deb" => {
-                        self.installed[host - 1] = self.path("quorate")
-                    }
+                    "apt install ./quorate_*.deb" => self.install(host),
                     "systemctl start quorate" => self.start(host),
                     "systemctl stop quorate" => self.stop(host),
                     "systemctl restart quorate" => {

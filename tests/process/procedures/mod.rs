@@ -164,8 +164,7 @@ fn recover(page: &str) {
     assert_eq!(nodes.stdout("find 1/former ! -user $(stat -c %u 1/node)"), "");
 }
 
-/// `scripts/upgrade.sh` provides an older program. Without one that has nodes, only the commands
-/// are tested.
+/// `scripts/upgrade.sh` provides an older program. Without one, only the commands are tested.
 #[test]
 fn an_upgrade_restarts_each_node_and_raises_the_version() {
     let mut nodes = Machines::found(&older_program()).with_data();
@@ -184,7 +183,7 @@ fn an_upgrade_restarts_each_node_and_raises_the_version() {
 
 #[test]
 #[ignore = "run by scripts/upgrade.sh"]
-fn an_upgrade_keeps_the_right_one_of_differing_replicas() {
+fn a_stopped_upgrade_keeps_the_right_one_of_differing_replicas() {
     let mut nodes = Machines::found(&older_program()).with_data();
     nodes.tamper(2, "store", b"k", b"wrong\0");
     nodes.tamper(3, "store", b"k", b"also wrong\0");
@@ -194,8 +193,12 @@ fn an_upgrade_keeps_the_right_one_of_differing_replicas() {
     let region = nodes.stdout("quorate region show --key k | sed -n 1p | cut -f1");
     let region = region.trim();
     nodes.follow(UPGRADES, "If replicas differ");
-    for host in ["db1", "db2", "db3"] {
-        nodes.follow(&UPGRADES.replace("db1", host), "Upgrade the nodes");
+    for host in 1..=3 {
+        nodes.stop(host);
+    }
+    for host in 1..=3 {
+        nodes.install(host);
+        nodes.start(host);
     }
     nodes.await_status(&format!("regions whose replicas differ without a majority ({region})"));
     nodes.tamper(3, "store", b"k", b"wrong\0");

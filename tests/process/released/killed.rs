@@ -5,21 +5,51 @@
 //! apply the entries that the others have applied with the earlier release.
 
 use quorate_engine::{Cf, Reader as _, RocksEngine, RocksOptions};
-use quorate_proto::limits::KNOWN_VERSION;
-use quorate_test_support::{UpCluster, until};
+use quorate_etcd::pb::{LeaseTimeToLiveRequest, RangeRequest};
+use quorate_etcd::pb::{kv_client::KvClient, lease_client::LeaseClient};
+use quorate_test_support::{UpCluster, free_ports};
 
-use super::{assert_consistent, assert_numbered_keys, stdout_of, unpack};
-use crate::RECOVERY_TIMEOUT;
+use super::{
+    assert_consistent, assert_numbered_keys, assert_watch_resumes, raise_and_restart, start,
+    stdout_of, unpack,
+};
+use crate::etcd::session::call;
 use crate::rules::json;
 use crate::security::{dialer, https};
 
 #[test]
-fn replicas_of_version_18_agree_after_a_replay() {
-    let up = open_lagging("23376213");
+fn replicas_of_version_9_agree_after_a_replay() {
+    check_replay("21a1103", check_data_of_version_9);
+}
+
+#[test]
+fn replicas_of_version_12_agree_after_a_replay() {
+    check_replay("617739b", |up| {
+        check_data_of_version_12(up);
+        // That release accepted this grant, although the keyspace was being removed.
+        assert!(column(up, "role", "name").contains(&"stale".to_owned()));
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replicas_of_version_18_agree_after_a_replay() {
+    let up = check_replay("23376213", |up| {
+        check_data_of_version_12(up);
+        assert_eq!(column(up, "password", "name"), ["shop"]);
+        assert_eq!(column(up, "quota", "prefix"), ["shop/"]);
+    });
+    check_etcds_keys(&up).await;
+}
+
+/// Compares the replicas and checks the data, before and after the cluster version is raised.
+fn check_replay(commit: &str, check_data: impl Fn(&UpCluster)) -> UpCluster {
+    let up = open_lagging(commit);
     assert_replicas_agree(&up);
     check_data(&up);
-    upgrade(&up);
+    raise_and_restart(&up);
+    assert_replicas_agree(&up);
     check_data(&up);
+    up
 }
 
 /// Starts a release's cluster, after asserting that only the third process of each role lags.
@@ -36,28 +66,13 @@ fn open_lagging(commit: &str) -> UpCluster {
         });
         assert_eq!(has_applied, [true, true, false], "{role}");
     }
-    let up = UpCluster::new();
-    unpack(&archive, &up.data);
-    up.up(&[]).with_code(0);
-    up
-}
-
-/// Raises the cluster version and restarts the cluster, and compares the replicas after each.
-fn upgrade(up: &UpCluster) {
-    until("all processes have responded, and the version is raised", RECOVERY_TIMEOUT, || {
-        let output = up.run(&["settings", "set", &format!("cluster_version={KNOWN_VERSION}")]);
-        if output.code == 0 { Ok(()) } else { Err(output.stderr) }
-    });
-    assert_replicas_agree(up);
-    up.down().with_code(0);
-    up.up(&[]).with_code(0);
-    assert_replicas_agree(up);
+    start(&archive)
 }
 
 /// Asserts that the three replicas of placement and of each region have the same checksum, and that
 /// none of them got its state from a snapshot since its process started.
 fn assert_replicas_agree(up: &UpCluster) {
-    let rows = assert_consistent(up, &[]);
+    let rows = assert_consistent(|arguments| up.run(arguments));
     assert!(rows.iter().any(|row| row["region"] == "placement"), "{rows:?}");
     for row in &rows {
         assert_eq!(row["checked"].as_array().unwrap().len(), 3, "{row}");
@@ -76,8 +91,8 @@ fn assert_replicas_agree(up: &UpCluster) {
     }
 }
 
-/// Checks what the script has written.
-fn check_data(up: &UpCluster) {
+/// Checks what the script writes with every release.
+fn check_data_of_version_9(up: &UpCluster) {
     assert_numbered_keys(&stdout_of(up, "kv scan --prefix key/ --limit 1000 -o plain"));
     let watched = stdout_of(up, "kv scan --prefix watched/ -o plain");
     assert_eq!(watched, "watched/m\tbefore\nwatched/z\tafter\n");
@@ -99,14 +114,41 @@ fn check_data(up: &UpCluster) {
     assert!(settings.contains(r#"3 voters from "rule/" to "rule0""#), "{settings}");
     let roles = stdout_of(up, "role list -o plain");
     assert!(roles.contains("shop\twrite\tshop/\n") && !roles.contains("news/"), "{roles}");
+    assert_watch_resumes(up, "positions/watch", "followed", "watch");
+}
 
+/// Checks what the script writes from version 12 on.
+fn check_data_of_version_12(up: &UpCluster) {
+    check_data_of_version_9(up);
     assert_eq!(stdout_of(up, "kv get --txn account"), "before\n");
     for keys in ["--prefix range/", "--prefix cart/ --txn", r"--prefix r\x00\x00\x02"] {
         assert_eq!(stdout_of(up, &format!("kv scan {keys} -o plain")), "");
     }
     assert_eq!(column(up, "keyspace", "name"), ["DEFAULT", "kept"]);
-    assert_eq!(column(up, "password", "name"), ["shop"]);
-    assert_eq!(column(up, "quota", "prefix"), ["shop/"]);
+
+    // GC passes the position a year after the archive was made.
+    let position = std::fs::read_to_string(up.data.join("positions/feed")).unwrap();
+    let watch = ["kv", "watch", "--txn", "followed", "--limit=1", "--after", position.trim()];
+    let output = up.run(&watch);
+    let is_too_old = output.code != 0 && output.stderr.contains("safe point");
+    assert!(output.stdout.starts_with("put\tfollowed\tfeed\n") || is_too_old, "{output:?}");
+}
+
+/// Starts a gateway, and checks the keys and the lease that the script has written in layout 2.
+async fn check_etcds_keys(up: &UpCluster) {
+    let port = free_ports(0);
+    up.up(&["--etcd", &format!("--etcd-port={port}")]).with_code(0);
+    let admin = dialer(&up.data.join("certs"), "admin");
+    let channel = admin.dial(&format!("127.0.0.1:{port}")).await.unwrap();
+
+    let range = RangeRequest { key: "config".into(), ..RangeRequest::default() };
+    let found = call(async || KvClient::new(channel.clone()).range(range.clone()).await);
+    let found = found.await.unwrap().kvs;
+    assert_eq!((&found[0].value[..], found[0].version), (&b"two"[..], 2));
+
+    let request = LeaseTimeToLiveRequest { id: 7, keys: true };
+    let lease = call(async || LeaseClient::new(channel.clone()).lease_time_to_live(request).await);
+    assert_eq!(lease.await.unwrap().keys, ["leased"]);
 }
 
 /// Returns one column of a command's `list`.

@@ -3,10 +3,12 @@
 use std::sync::PoisonError;
 
 use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::version::FLOOR_VERSION;
 use quorate_test_support::{TestProcess, UpCluster, until};
 
 use super::{OLDEST_PORTS, assert_consistent, assert_numbered_keys, unpack};
 use crate::RECOVERY_TIMEOUT;
+use crate::upgrade::{listed_version, raise_version};
 
 /// The oldest release's stores record no cluster version, so the rebuild has none to keep.
 #[test]
@@ -25,28 +27,34 @@ fn placement_is_rebuilt_from_the_stores_of_version_5() {
         process.start();
         process
     };
+    let run = |arguments: &[&str]| up.run(&[arguments, &[&placement]].concat());
+    let run_line = |line: &str| run(&Vec::from_iter(line.split(' ')));
+    let stdout_of = |line: &str| run_line(line).with_code(0).stdout;
     let await_success = |line: &str| {
         until(line, RECOVERY_TIMEOUT, || {
-            let output = up.run(&Vec::from_iter(line.split(' ').chain([placement.as_str()])));
-            if output.code == 0 { Ok(output.stdout) } else { Err(format!("{output:?}")) }
-        })
+            let output = run_line(line);
+            if output.code == 0 { Ok(()) } else { Err(format!("{output:?}")) }
+        });
     };
 
+    // The stores wait for a placement that shows the floor, but answer the survey.
     let _stores = [1, 2, 3].map(|index| start("store", index, vec![placement.clone()]));
     let stores = addresses[1..].join(",");
     let recover = format!("recover placement --stores {stores} --advertise {}", addresses[0]);
     await_success(&format!("{recover} --data rebuilt --apply"));
     std::fs::rename(up.home().join("rebuilt"), up.data.join("placement-0")).unwrap();
     let _member = start("placement", 0, Vec::new());
-
-    let scan = "kv scan --prefix key/ --limit 1000 -o plain";
-    assert_numbered_keys(&await_success(scan));
-    await_success(&format!("settings set cluster_version={KNOWN_VERSION}"));
+    // A rebuild leaves the cluster degraded until the operator has set its rules.
     await_success("settings reset placement.rules");
-    await_success("kv put --txn account after");
-    assert_eq!(await_success("kv get --txn account"), "after\n");
-    assert_numbered_keys(&await_success(scan));
-    assert_eq!(await_success("region list -o plain").lines().count(), 5);
     await_success("status");
-    assert_consistent(&up, &[&placement]);
+
+    assert_eq!(listed_version(run), FLOOR_VERSION);
+    let scan = "kv scan --prefix key/ --limit 1000 -o plain";
+    assert_numbered_keys(&stdout_of(scan));
+    raise_version(KNOWN_VERSION, run);
+    stdout_of("kv put --txn account after");
+    assert_eq!(stdout_of("kv get --txn account"), "after\n");
+    assert_numbered_keys(&stdout_of(scan));
+    assert_eq!(stdout_of("region list -o plain").lines().count(), 5);
+    assert_consistent(run);
 }

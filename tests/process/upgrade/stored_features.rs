@@ -1,7 +1,7 @@
 //! A placement rule, quotas and a password that the older release has stored keep their meaning
 //! at each step of a rolling upgrade.
 //!
-//! Passwords need TLS and roles, which [`Cluster`] does not support, so this test has its own
+//! Passwords need TLS and roles, which [`Cluster`](quorate_test_support::Cluster) does not support, so this test has its own
 //! cluster: three machines, each with a store, a placement member and an etcd gateway.
 
 use std::collections::BTreeMap;
@@ -14,17 +14,16 @@ use quorate_client::{Client, Dialer, ErrorCategory, TlsFiles, TxnError};
 use quorate_etcd::pb::{self, kv_client::KvClient};
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::memcomparable::encode;
-use quorate_proto::version::Feature;
 use quorate_test_support::{
-    Cluster, ClusterPermit, ClusterShape, CommandOutput, TestProcess, eventually, isolated,
-    program, run_to_exit, until,
+    ClusterPermit, ClusterShape, CommandOutput, TestProcess, eventually, isolated, program,
+    run_to_exit, until,
 };
 use serde_json::Value;
 use tempfile::TempDir;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use super::{TIMEOUT, older_program, restart};
+use super::{TIMEOUT, older_program, raise_version, restart};
 use crate::etcd::session::call;
 use crate::security::passwords::{DENIED, NO_NAME, WRONG, log_in, with_token};
 use crate::security::{await_text, connect, dialer, https, make_certificates, use_certificates};
@@ -54,13 +53,9 @@ const PASSWORD: &str = "open sesame";
 #[ignore = "needs an older program: scripts/upgrade.sh"]
 async fn rules_quotas_and_passwords_hold_through_a_rolling_upgrade() {
     let older = older_program();
-    let version = highest_version(&older).await;
-    let features = [Feature::RuleScopes, Feature::Quotas, Feature::Passwords];
-    if features.iter().any(|feature| version < feature.since()) {
-        return println!("not applicable: the older binary lacks rules, quotas or passwords");
-    }
     let mut cluster = SecureCluster::start(&older).await;
-    cluster.configure(&older, version);
+    let version = cluster.version().await;
+    cluster.configure(&older);
     let first_token = cluster.etcd_user(0).await.token;
     cluster.exceed_quotas().await;
     cluster.check_step("start").await;
@@ -81,17 +76,11 @@ async fn rules_quotas_and_passwords_hold_through_a_rolling_upgrade() {
         cluster.check_step(&format!("gateway-{machine}")).await;
     }
     assert_eq!(cluster.version().await, version);
-    until("all processes have responded, and the version is raised", TIMEOUT, || {
-        let raise = ["settings", "set", &format!("cluster_version={KNOWN_VERSION}")];
-        let output = cluster.run(&program(), &raise);
-        if output.code == 0 { Ok(()) } else { Err(output.stderr) }
-    });
+    raise_version(KNOWN_VERSION, |arguments| cluster.run(&program(), arguments));
     assert_eq!(cluster.version().await, KNOWN_VERSION);
-    // The raise converts the quotas, unless they count old versions by choice.
-    if version >= Feature::LiveQuotas.since() {
-        cluster.check_step("raised").await;
-        cluster.set_quotas(&program(), &["--yes"]);
-    }
+    // The raise does not convert quotas that count old versions by choice.
+    cluster.check_step("raised").await;
+    cluster.set_quotas(&program(), &["--yes"]);
     cluster.await_quota(REWRITTEN, "live", "ok");
     cluster.await_puts(REWRITTEN, Ok(())).await;
     cluster.assert_quota_is_exceeded(FULL, "live");
@@ -115,13 +104,6 @@ async fn rules_quotas_and_passwords_hold_through_a_rolling_upgrade() {
     cluster.check_rule().await;
     let users = cluster.check_password().await;
     cluster.check_data("end", &users).await;
-}
-
-/// Returns the cluster version at which `program` founds a cluster. This uses no TLS, which the
-/// oldest releases lack.
-async fn highest_version(program: &Path) -> u32 {
-    let mut cluster = Cluster::start_program(ClusterShape::small(), program).await;
-    cluster.wait_healthy().await.cluster_version
 }
 
 /// A cluster with TLS, and the data that it has acknowledged.
@@ -170,13 +152,12 @@ impl SecureCluster {
     }
 
     /// Sets the rule, the quotas and the password with the CLI of the older release.
-    fn configure(&self, older: &Path, version: u32) {
+    fn configure(&self, older: &Path) {
         let run = |arguments: &[&str]| self.run(older, arguments).with_code(0);
         // GC must not free any room, however long the test takes.
         run(&["settings", "set", "gc.retention_ms=86400000"]);
         run(&["settings", "set", &format!("placement.rules={RULE}")]);
-        let has_live_quotas = version >= Feature::LiveQuotas.since();
-        self.set_quotas(older, if has_live_quotas { &["--count-old-versions"] } else { &[] });
+        self.set_quotas(older, &["--count-old-versions"]);
         run(&["role", "grant", "admin=admin", &format!("{USER}=write:etcd:/shop/")]);
         fs::write(self.home.path().join("password"), PASSWORD).unwrap();
         run(&["password", "set", USER, "--file=password", "--token-ttl=1h"]);
