@@ -36,11 +36,22 @@ impl ChangeLogs {
     ) -> BackupResult<Self> {
         let mut logs = Self::list(files).await?;
         if !logs.timelines.is_empty() {
-            for backup in Inventory::read(files, ignored).await?.backups {
-                logs.add(&backup);
-            }
+            logs.complete(files, &Inventory::read(files, ignored).await?.backups).await?;
         }
-        for timeline in logs.timelines.values_mut() {
+        Ok(logs)
+    }
+
+    /// Adds the logs' histories to the result of [`Self::list`], and `backups`, which must have been
+    /// listed after the segments.
+    pub(crate) async fn complete(
+        &mut self,
+        files: &impl SharedFiles,
+        backups: &[StoredBackup],
+    ) -> BackupResult {
+        for backup in backups {
+            self.add(backup);
+        }
+        for timeline in self.timelines.values_mut() {
             // The newest readable segment of a log has its whole history.
             for name in timeline.segments.values().rev() {
                 if let Entry::Vacant(entry) = timeline.histories.entry(name.origin)
@@ -50,7 +61,7 @@ impl ChangeLogs {
                 }
             }
         }
-        Ok(logs)
+        Ok(())
     }
 
     /// Lists the segments and floors. Reads no manifest, so the timelines have no bases.

@@ -128,11 +128,13 @@ impl<'a> Selector<'a> {
     /// Selects the newest state of a cluster.
     pub(crate) async fn latest(mut self, request: LatestRequest<'_>) -> BackupResult<Selection> {
         let repository = self.repository;
-        let mut logs = ChangeLogs::read(repository, &[]).await.map_err(|failure| {
+        let with_advice = |failure: BackupError| {
             let advice = "to restore a full backup without the change log, pass its name";
             BackupError { message: format!("{}; {advice}", failure.message), ..failure }
-        })?;
+        };
+        let mut logs = ChangeLogs::list(repository).await.map_err(with_advice)?;
         let stored = published_backups(repository).await?;
+        logs.complete(repository, &stored).await.map_err(with_advice)?;
         let (cluster_id, mut backups) = self.choose_cluster(&stored, &logs, request).await?;
         logs.timelines.retain(|id, _| *id == cluster_id);
         let missing_segments = logs.missing_segment_messages(repository);
