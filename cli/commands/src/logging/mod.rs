@@ -1,6 +1,5 @@
 //! Structured logs: to a file or to stderr, as text or as JSON lines.
 
-mod former_modules;
 pub(crate) mod log_file;
 mod queue;
 
@@ -69,9 +68,6 @@ impl LogFilter {
 pub(crate) fn filter(level: &str) -> CliResult<EnvFilter> {
     let names_audit = level.split(',').any(|part| part.trim_start().starts_with("audit="));
     let directives = if names_audit { level.to_owned() } else { format!("{level},audit=info") };
-    // These come first, so that a directive for a current path replaces them.
-    let moved = former_modules::current_directives(level);
-    let directives = Vec::from_iter(moved.chain([directives])).join(",");
     let has_default = level.split(',').any(|part| is_level(part.trim()));
     let directives = if has_default { directives } else { format!("info,{directives}") };
     EnvFilter::try_new(directives).map_err(|error| invalid_level(level, &error.to_string()))
@@ -182,74 +178,6 @@ mod tests {
         };
         assert!(logs("quorate_stor=debug") && logs("audit=off"));
         assert!(!logs("warn") && !logs("quorate_store=debug,error"));
-    }
-
-    #[test]
-    fn a_filter_may_name_the_modules_of_an_earlier_release() {
-        macro_rules! logs {
-            ($filter:literal, $target:literal, $level:ident) => {
-                tracing::subscriber::with_default(
-                    tracing_subscriber::registry().with(filter($filter).expect("a filter")),
-                    || tracing::enabled!(target: $target, tracing::Level::$level),
-                )
-            };
-        }
-        assert!(logs!("quorate_consensus::node=debug", "quorate_consensus::shell::links", DEBUG));
-        assert!(!logs!(
-            "quorate_store::service::slow_log=off",
-            "quorate_store::shell::service::slow_log",
-            WARN
-        ));
-        assert!(logs!(
-            "quorate_store::service::slow_log=off",
-            "quorate_store::shell::service",
-            WARN
-        ));
-        assert!(!logs!(
-            "quorate_store::placement=warn",
-            "quorate_store::shell::tasks::conditions",
-            INFO
-        ));
-        assert!(logs!("quorate_consensus=debug", "quorate_engine::rocks", DEBUG));
-        // Filters for the current modules lose no message, and their own levels win.
-        assert!(logs!("quorate_consensus=off", "quorate_engine::rocks", INFO));
-        assert!(!logs!(
-            "quorate_engine=warn,quorate_consensus=debug",
-            "quorate_engine::rocks",
-            INFO
-        ));
-    }
-
-    #[test]
-    fn filters_for_the_commands_and_the_binary_select_the_node() {
-        macro_rules! levels {
-            ($filter:expr, $target:literal) => {
-                tracing::subscriber::with_default(
-                    tracing_subscriber::registry().with(filter($filter).expect("a filter")),
-                    || (
-                        tracing::enabled!(target: $target, tracing::Level::INFO),
-                        tracing::enabled!(target: $target, tracing::Level::DEBUG),
-                    ),
-                )
-            };
-        }
-        let (silent, info, debug) = ((false, false), (true, false), (true, true));
-        for (level, start, console, process) in [
-            ("info", info, info, info),
-            ("quorate_commands=debug", debug, debug, info),
-            ("quorate_commands=warn", silent, silent, info),
-            ("quorate_commands::node=debug", debug, info, info),
-            ("quorate_commands::node::seat=off", silent, info, info),
-            ("quorate_commands::admin=debug", info, debug, info),
-            ("quorate_commands::backup=debug", info, info, info),
-            ("quorate_cli::process=warn", info, info, silent),
-            ("quorate_cli=debug", info, debug, debug),
-            ("quorate_commands=warn,quorate_node=debug", debug, debug, debug),
-        ] {
-            assert_eq!(levels!(level, "quorate_node::start::seat"), start, "{level}");
-            assert_eq!(levels!(level, "quorate_node::console::source"), console, "{level}");
-            assert_eq!(levels!(level, "quorate_node::process"), process, "{level}");
-        }
     }
 
     #[test]

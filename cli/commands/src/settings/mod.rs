@@ -10,7 +10,6 @@
 pub mod dynamic;
 pub(crate) mod etcd;
 mod file;
-mod former_ranges;
 mod http_hosts;
 pub(crate) mod memory;
 mod network;
@@ -38,7 +37,6 @@ use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
 pub use self::etcd::EtcdConfig;
-pub use self::former_ranges::FormerRanges;
 pub use self::http_hosts::{HTTP_HOSTS_HELP, own_hosts};
 pub use self::memory::MEMORY_HELP;
 pub use self::network::Network;
@@ -67,8 +65,6 @@ pub trait Settings: Default + Serialize + DeserializeOwned + 'static {
     const DYNAMIC: &'static [&'static str];
     /// The ranges of the numeric settings.
     const RANGES: &'static [SettingRange<Self>];
-    /// The wider ranges that an earlier release had.
-    const FORMER_RANGES: FormerRanges = &[];
     /// The keys whose defaults [`Settings::for_memory`] derives. If there are any, the process has
     /// the setting `memory_mib`.
     const DERIVED: &'static [&'static str] = &[];
@@ -119,7 +115,6 @@ impl Settings for StoreConfig {
     const HELP: &'static [(&'static str, &'static str)] = quorate_store::config::HELP;
     const DYNAMIC: &'static [&'static str] = quorate_store::config::DYNAMIC;
     const RANGES: &'static [SettingRange<Self>] = quorate_store::config::RANGES;
-    const FORMER_RANGES: FormerRanges = former_ranges::STORE;
     const DERIVED: &'static [&'static str] = quorate_store::config::DERIVED;
     const SLOW_REQUEST_MS: Option<u64> = Some(quorate_store::config::DEFAULT_SLOW_REQUEST_MS);
     fn for_memory(memory_mib: u64, machine: &Machine) -> Self {
@@ -142,7 +137,6 @@ impl Settings for PlacementConfig {
     const HELP: &'static [(&'static str, &'static str)] = quorate_placement::config::HELP;
     const DYNAMIC: &'static [&'static str] = quorate_placement::config::DYNAMIC;
     const RANGES: &'static [SettingRange<Self>] = quorate_placement::config::RANGES;
-    const FORMER_RANGES: FormerRanges = former_ranges::PLACEMENT;
     fn valid_numbers(key: &str) -> String {
         match key {
             "replicas" => "1, 3 or 5".to_owned(),
@@ -244,16 +238,6 @@ pub struct Setting {
     pub(crate) value: Value,
     /// The layer that set the value.
     pub(crate) origin: Origin,
-    /// The value that the layer gave, if it is out of range and was replaced.
-    pub(crate) replaced: Option<Value>,
-}
-
-impl Setting {
-    /// Returns a warning if the effective value is not the given one.
-    pub fn warning(&self) -> Option<String> {
-        let Self { key, value, origin, replaced } = self;
-        Some(format!("{key} = {} ({origin}) is out of range; using {value}", replaced.as_ref()?))
-    }
 }
 
 /// The result of applying all layers, with each value's origin.
@@ -384,13 +368,7 @@ impl Layers {
             .into_iter()
             .map(|(key, value)| {
                 let origin = origins.remove(&key).unwrap_or(Origin::Default);
-                // `quorate config set` must refuse a new override that is out of range.
-                let used = former_ranges::replacement::<S>(&key, &value);
-                let Some(used) = used.filter(|_| origin != Origin::Override) else {
-                    return Setting { key, value, origin, replaced: None };
-                };
-                set(&mut table, &key, used.clone());
-                Setting { key, value: used, origin, replaced: Some(value) }
+                Setting { key, value, origin }
             })
             .collect();
         settings.iter().try_for_each(value::check::<S>)?;

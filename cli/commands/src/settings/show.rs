@@ -33,7 +33,6 @@ pub fn show<S: Settings>(matches: &ArgMatches) -> CliResult {
         output::note(&format!("{variable} is not a known variable: did you mean {suggestion}?"));
     }
     let layered = layers.apply::<S>()?;
-    layered.settings.iter().filter_map(Setting::warning).for_each(|it| output::note(&it));
     // Still print invalid settings: their origins show where to correct them.
     if let Err(reason) = layered.node.validate().and_then(|()| Protection::check(&layered)) {
         output::note(&format!("a process would refuse these settings: {reason}"));
@@ -46,7 +45,7 @@ pub fn show<S: Settings>(matches: &ArgMatches) -> CliResult {
 fn table(settings: Vec<Setting>, with_origin: bool) -> Table {
     let mut table =
         Table::new(if with_origin { &["key", "value", "origin"] } else { &["key", "value"] });
-    for Setting { key, value, origin, .. } in settings {
+    for Setting { key, value, origin } in settings {
         let mut row = vec![json!(key), to_json(&value)];
         if with_origin {
             row.push(json!(origin.to_string()));

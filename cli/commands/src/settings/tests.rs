@@ -197,10 +197,9 @@ fn every_layer_validates_values_alike() {
         ("shutdown_secs", "2m", Some(Value::Integer(120))),
         ("log.level", "warn,audit=off", Some("warn,audit=off".into())),
         ("split.region_bytes", "96", None),
-        // 0.1.0 started with these.
-        ("snapshot.sending", "5000", Some(Value::Integer(1_024))),
-        ("raft.max_append_bytes", "0", Some(Value::Integer(1_024))),
-        ("report_interval_ms", "2m", Some(Value::Integer(60_000))),
+        ("snapshot.sending", "5000", None),
+        ("raft.max_append_bytes", "0", None),
+        ("report_interval_ms", "2m", None),
         ("snapshot.sending", "0", None),
         ("split.region_bytes", "2h", None),
         ("split.concurrent", "1KiB", None),
@@ -250,9 +249,8 @@ fn the_smallest_number_advised_for_a_negative_one_is_accepted() {
             let message = with("-1").map(drop).unwrap_err().message;
             let (_, advice) = message.split_once("); ").expect(&message);
             let smallest = advice.split([' ', ',']).nth(1).unwrap();
-            let Layered { node, settings, .. } = with(smallest).expect(&message);
+            let node = with(smallest).expect(&message).node;
             assert_eq!(node.validate(), Ok(()), "{message}");
-            assert_eq!(settings.iter().find_map(Setting::warning), None, "{message}");
         }
     }
     // At their defaults, these settings would raise the minimums of other Raft settings.
@@ -272,19 +270,6 @@ fn a_node_advises_the_ranges_of_its_gateway() {
         let message = layers(file, &[], &[(key, "-1")]).apply::<NodeConfig>().unwrap_err().message;
         assert!(message.ends_with(advice), "{message}");
     }
-}
-
-#[test]
-fn every_former_range_is_wider_than_the_current_one() {
-    fn check<S: Settings>() {
-        for (key, former) in S::FORMER_RANGES {
-            let range = S::RANGES.iter().find(|range| range.key == *key).unwrap();
-            assert!(former.contains(&range.min) && former.contains(&range.max), "{key}");
-            assert_ne!(*former, range.min..=range.max, "{key}");
-        }
-    }
-    check::<StoreConfig>();
-    check::<PlacementConfig>();
 }
 
 #[test]

@@ -51,7 +51,7 @@ pub(super) fn describe_range<S>(ranges: &[SettingRange<S>], key: &str) -> String
 }
 
 /// Rejects a value that has the right type but is invalid. The error names the value's origin.
-pub(super) fn check<S: Settings>(Setting { key, value, origin, .. }: &Setting) -> CliResult {
+pub(super) fn check<S: Settings>(Setting { key, value, origin }: &Setting) -> CliResult {
     let valid = match (key.as_str(), value) {
         // Every number is a size, a count or a time.
         (_, Value::Integer(..0)) => S::valid_numbers(key),

@@ -17,7 +17,7 @@ use clap::ArgMatches;
 use quorate_commands::exit::{CliFailure, CliResult, exit_process};
 use quorate_commands::logging;
 use quorate_commands::settings::dynamic::RunningSettings;
-use quorate_commands::settings::{Layered, Layers, Protection, Setting, Settings, own_hosts};
+use quorate_commands::settings::{Layered, Layers, Protection, Settings, own_hosts};
 use quorate_server::status::supervisor;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::{error, info, warn};
@@ -52,9 +52,6 @@ pub(crate) fn load_settings<S: Settings>(
     }
     for (variable, suggestion) in misspelt {
         warn!(%variable, %suggestion, "ignoring unknown environment variable");
-    }
-    for warning in settings.iter().filter_map(Setting::warning) {
-        warn!("{warning}");
     }
     for (key, value) in &layers.overrides {
         info!(%key, %value, "set by `quorate config set`, which overrides flags, environment and file");
