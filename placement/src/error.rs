@@ -74,6 +74,8 @@ pub enum PlacementError {
     AddressMoved { joined: String, now: String },
     #[error("{0}")]
     Left(String),
+    #[error("{0}")]
+    BelowFloor(String),
     #[error(
         "this cluster was set up to start with {}, which cannot be changed; \
          remove initial_stores (now {now}) from the settings: it is not needed to add stores",

@@ -4,7 +4,6 @@
 
 use std::sync::Arc;
 
-use quorate_proto::version::Feature;
 use quorate_proto::wire::placement::{self as wire, admin_server};
 use quorate_server::listen::Caller;
 use tokio::sync::mpsc;
@@ -16,7 +15,6 @@ use super::context::ServiceContext;
 use super::{event_stream, upgrade};
 use crate::core::driver;
 use crate::core::driver::requests::once::AdminChange;
-use crate::core::driver::requests::upgrade::ConvertQuotas;
 
 /// Events buffered for a slow reader before backpressure applies.
 const EVENT_BUFFER: usize = 256;
@@ -45,12 +43,7 @@ macro_rules! admin_methods {
                 request: Request<wire::ChangeSettingsRequest>,
             ) -> GrpcResult<wire::SettingsResponse> {
                 upgrade::check(&self.0, request.get_ref()).await?;
-                let had_live_quotas = self.0.state.read().allows(Feature::LiveQuotas);
-                let response = self.0.administer(request, |action| action).await?;
-                if !had_live_quotas {
-                    self.0.execute(ConvertQuotas).await?;
-                }
-                Ok(response)
+                self.0.administer(request, |action| action).await
             }
 
             $(

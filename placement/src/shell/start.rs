@@ -348,6 +348,7 @@ impl From<ExitReason> for PlacementError {
         match exit_reason {
             ExitReason::Removed(message) => PlacementError::Left(message),
             ExitReason::WrongAddress(message) => PlacementError::MoveRefused(message),
+            ExitReason::BelowFloor(message) => PlacementError::BelowFloor(message),
         }
     }
 }

@@ -18,6 +18,7 @@ pub mod applied;
 pub(crate) mod bootstrap;
 mod call;
 pub mod consistency;
+mod floor;
 pub mod founding;
 mod gc;
 mod issuer;
@@ -128,6 +129,8 @@ pub enum ExitReason {
     Removed(String),
     /// This member may not run at its current address.
     WrongAddress(String),
+    /// The stored settings keep this member, as the leader, from raising the version to the floor.
+    BelowFloor(String),
 }
 
 /// A member's configuration.
@@ -256,6 +259,7 @@ impl PlacementDriver {
         }
         self.work.term = term;
         self.work.pending.clear();
+        self.work.has_applied_own_entry = false;
         self.work.log_stalled = false;
         if let Some(session) = self.session.take() {
             let (term, leader) = (session.leader.term(), self.local.view.leader());

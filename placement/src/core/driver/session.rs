@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_consensus::snapshot::SnapshotProgress;
 use quorate_consensus::time::Instant;
@@ -59,6 +60,8 @@ pub(super) struct DriverWork {
     pub(super) last_number: u64,
     /// Whether the log is stalled: proposals are no longer being applied.
     pub(super) log_stalled: bool,
+    /// Whether [`LeaderProposal::Barrier`] was applied in this term.
+    pub(super) has_applied_own_entry: bool,
     /// The end of the backoff after a proposal failed while this newly elected leader was preparing
     /// to serve.
     pub(super) backoff_until: Instant,
@@ -170,6 +173,17 @@ impl LeaderContext<'_> {
 }
 
 impl DriverWork {
+    /// Proposes an entry that precedes the session.
+    pub(super) fn propose_takeover(
+        &mut self,
+        proposal: LeaderProposal,
+        entry: Bytes,
+        now: Instant,
+    ) {
+        let number = self.register_proposal(PendingProposal { proposal, task: None, since: now });
+        self.effects.push(DriverEffect::Propose(number, entry));
+    }
+
     pub(super) fn register_proposal(&mut self, pending: PendingProposal) -> u64 {
         self.last_number += 1;
         self.pending.insert(self.last_number, pending);

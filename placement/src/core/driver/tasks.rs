@@ -11,6 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_consensus::time::Instant;
 use quorate_proto::tikv_checksum::crc64;
+use quorate_proto::version::FLOOR_VERSION;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::wire::placement_state::BeginEra;
 use quorate_proto::{RegionId, StoreId};
@@ -77,6 +78,10 @@ pub(super) struct PendingProposal {
 pub(super) enum LeaderProposal {
     /// Initializes the cluster.
     Cluster,
+    /// Waits until the entries of earlier terms are applied.
+    Barrier,
+    /// Raises the cluster version to the floor.
+    Floor,
     /// Sets the first timestamp ceiling of this term.
     FirstCeiling,
     /// Raises the timestamp ceiling.
@@ -131,8 +136,8 @@ impl PlacementDriver {
         }
     }
 
-    /// Proposes the first entries of a term: the cluster's initialization if needed, and then the
-    /// first timestamp ceiling.
+    /// Proposes the first entries of a term: the cluster's initialization and the raise to the
+    /// floor if needed, and then the first timestamp ceiling.
     fn take_over(&mut self, state: &ClusterState, at: ClockReading) {
         if !self.work.pending.is_empty() || at.now < self.work.backoff_until {
             return;
@@ -149,6 +154,9 @@ impl PlacementDriver {
                 };
                 (LeaderProposal::Cluster, command)
             }
+            Some(cluster) if cluster.version < FLOOR_VERSION => {
+                return self.raise_to_floor(cluster, state, at.now);
+            }
             Some(_) => {
                 let known = state.counters().time_ceiling_ms;
                 let Some(wall_ms) = self.clock.start_term(known, at) else { return };
@@ -160,9 +168,7 @@ impl PlacementDriver {
                 (LeaderProposal::FirstCeiling, command)
             }
         };
-        let number =
-            self.work.register_proposal(PendingProposal { proposal, task: None, since: at.now });
-        self.work.effects.push(DriverEffect::Propose(number, command.encode()));
+        self.work.propose_takeover(proposal, command.encode(), at.now);
     }
 
     /// Handles the result of a background proposal.
@@ -196,7 +202,17 @@ impl PlacementDriver {
                 let initial_stores = self.local.options.initial_stores;
                 tracing::info!(cluster_id, initial_stores, "cluster initialized");
             }
-            (LeaderProposal::Cluster | LeaderProposal::FirstCeiling, _) => {
+            (LeaderProposal::Barrier, Ok(_)) => self.work.has_applied_own_entry = true,
+            (LeaderProposal::Floor, Ok(CommandOutcome::Done)) => {
+                tracing::info!(version = FLOOR_VERSION, "raised cluster_version to the floor");
+            }
+            (
+                LeaderProposal::Cluster
+                | LeaderProposal::Barrier
+                | LeaderProposal::Floor
+                | LeaderProposal::FirstCeiling,
+                _,
+            ) => {
                 self.work.backoff_until = at.now + RETRY_BACKOFF;
             }
             (_, Ok(_)) => {}
@@ -270,6 +286,8 @@ impl LeaderContext<'_> {
             (LeaderProposal::Members(what), Ok(_)) => tracing::info!(what, "placement's members changed"),
             (
                 LeaderProposal::Cluster
+                | LeaderProposal::Barrier
+                | LeaderProposal::Floor
                 | LeaderProposal::FirstCeiling
                 | LeaderProposal::Ceiling
                 | LeaderProposal::SkipIds

@@ -12,7 +12,7 @@ use super::journal::Journal;
 use super::quotas::announce_verdict;
 use crate::core::cluster::hosts::DerivedHosts;
 use crate::core::cluster::policy::Policy;
-use crate::core::replicated::settings::ClusterSettings;
+use crate::core::replicated::settings::{ClusterSettings, usable_replicas};
 use crate::core::replicated::state::ClusterState;
 
 /// The leader's copy of the settings and quotas, and what follows from them.
@@ -88,11 +88,8 @@ impl AppliedSettings {
         self.settings = Some(settings.clone());
         self.replicas = replicas;
         self.since_ms = None;
-        // Settings were validated when they were set. A cluster created with an even number of
-        // replicas uses the next lower odd number.
-        let odd_replicas =
-            if replicas.is_multiple_of(2) { replicas.saturating_sub(1).max(1) } else { replicas };
-        let Ok(policy) = settings.policy(odd_replicas.min(7)) else {
+        // Settings were validated when they were set.
+        let Ok(policy) = settings.policy(usable_replicas(replicas)) else {
             return SettingsChange::Settings;
         };
         let has_new_rules = policy.rules != self.policy.rules;

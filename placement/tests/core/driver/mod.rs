@@ -5,6 +5,7 @@ mod backups;
 mod clients;
 mod clocks;
 mod extremes;
+mod floor;
 mod founding;
 mod gc;
 mod history;
@@ -14,7 +15,6 @@ mod keyspaces;
 mod leadership;
 mod membership_check;
 mod once;
-mod quotas;
 mod rules;
 mod safe_points;
 mod splits;
@@ -154,8 +154,11 @@ impl TestMember {
     fn execute(&mut self, effects: Vec<DriverEffect>) {
         for effect in effects {
             match effect {
-                DriverEffect::Propose(number, mut command) => {
-                    self.pending_proposals.push((number, Command::decode(&mut command).unwrap()));
+                DriverEffect::Propose(number, mut entry) => {
+                    // The driver ignores the results of an entry's later commands.
+                    while !entry.is_empty() {
+                        self.pending_proposals.push((number, Command::decode(&mut entry).unwrap()));
+                    }
                 }
                 DriverEffect::ReadClocks(round, members) => {
                     members.iter().for_each(|(member, _)| self.respond_with_clock(round, *member));
@@ -164,10 +167,14 @@ impl TestMember {
             }
         }
         if !self.log_stalled {
-            for (number, command) in std::mem::take(&mut self.pending_proposals) {
-                let (response, _) = self.state.apply(command);
-                self.deliver(DriverEvent::ProposalResult(number, RaftOutcome::Applied(response)));
-            }
+            self.apply_pending();
+        }
+    }
+
+    fn apply_pending(&mut self) {
+        for (number, command) in std::mem::take(&mut self.pending_proposals) {
+            let (response, _) = self.state.apply(command);
+            self.deliver(DriverEvent::ProposalResult(number, RaftOutcome::Applied(response)));
         }
     }
 

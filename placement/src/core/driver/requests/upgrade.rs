@@ -12,9 +12,7 @@ use crate::core::cluster::stores::StoreInfo;
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
-use crate::core::replicated::command::{
-    CLUSTER_VERSION, Command, CommandOutcome, StoreJoinRequest,
-};
+use crate::core::replicated::command::{CLUSTER_VERSION, CommandOutcome, StoreJoinRequest};
 
 /// Maximum number of processes that one error lists.
 const MAX_LISTED: usize = 8;
@@ -123,21 +121,5 @@ impl LeaderRequest for CheckUpgrade {
             obstacles.join(", ")
         );
         Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message))
-    }
-}
-
-/// Makes all quotas limit live data, if the cluster version allows that. It follows a change of
-/// settings that began below that version.
-#[derive(Debug)]
-pub struct ConvertQuotas;
-
-impl LeaderRequest for ConvertQuotas {
-    type Response = ();
-
-    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
-        let update = ctx.state.quota_conversion().filter(|_| ctx.state.allows(Feature::LiveQuotas));
-        Ok(update.map_or(RequestStep::Response(()), |update| {
-            RequestStep::Propose(Command::UpdateQuotas(update))
-        }))
     }
 }
