@@ -148,8 +148,7 @@ groups:
           summary: "{{ $labels.instance }} has a full disk"
 
       - alert: QuorateQuotaNearlyFull
-        # Releases before 0.1.8 have only the second metric, and limit that.
-        expr: (quorate_placement_quota_counted_bytes or quorate_placement_quota_used_bytes) >= 0.8 * (quorate_placement_quota_limit_bytes > 0)
+        expr: quorate_placement_quota_counted_bytes >= 0.8 * (quorate_placement_quota_limit_bytes > 0)
         for: 1m
         labels: { severity: warning }
         annotations:

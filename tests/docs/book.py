@@ -21,8 +21,6 @@ SUMMARY = DOCS / "SUMMARY.md"
 IMAGES = {".png", ".svg"}
 # Matches code too, so that text in it that looks like a link is skipped.
 LINK = re.compile(r"^ *```.*?^ *```|`[^`\n]*`|\]\((?P<path>[^)#:\s]+)(?P<anchor>#[^)\s]*)?\)", re.MULTILINE | re.DOTALL)
-# Matches a line of book.toml that redirects a whole page, and captures the page's name.
-REDIRECT = re.compile(r'^"/([^"#]+)\.html" = ', re.MULTILINE)
 
 
 def target_of(page: Path, path: str) -> Path:
@@ -35,16 +33,10 @@ def targets(page: Path) -> list[Path]:
     return [target_of(page, link["path"]) for link in LINK.finditer(page.read_text("utf-8")) if link["path"]]
 
 
-def moved_pages() -> set[Path]:
-    """Returns the pages that only point to their new location, and that the site replaces with redirects."""
-    names = REDIRECT.findall((DOCS / "book.toml").read_text("utf-8"))
-    return {DOCS / f"{name}.md" for name in names}
-
-
 def check_contents() -> list[str]:
-    """Checks that linked files exist, and that both tables of contents list every page that has not moved."""
+    """Checks that linked files exist, and that both tables of contents list every page."""
     chapters = [page for page in targets(SUMMARY) if page.is_file()]
-    pages = set(DOCS.rglob("*.md")) - {SUMMARY} - moved_pages()
+    pages = set(DOCS.rglob("*.md")) - {SUMMARY}
     problems = []
     for page in sorted(pages):
         index = (DOCS if page.name == "README.md" else page.parent) / "README.md"

@@ -57,7 +57,7 @@ spec:
           {{- include "quorate.container" . | nindent 10 }}
             - {name: HOME, value: /var/lib/quorate}
             {{- if not .Values.tls.enabled }}
-            # Images up to 0.1.8 would reject the flag.
+            # An image of 0.1.8 would reject the flag.
             - {name: QUORATE_INSECURE, value: "true"}
             {{- end }}
             - name: POD
@@ -67,7 +67,6 @@ spec:
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-          # Images up to 0.1.7 have neither this working directory nor a writable home.
           workingDir: /var/lib/quorate
           # The shell omits the label if Kubernetes does not tell the pod its zone. The last of two
           # equal flags counts, so `extraArgs` can override each one.
