@@ -208,7 +208,7 @@ fn report(store: StoreId, tree: &RegionTree) -> ReceivedReport {
         regions: led.iter().map(|info| info.as_ref().clone()).collect(),
         full: true,
         sequence: 1,
-        acked: None,
+        acked: 0,
         refusals: Vec::new(),
         leaderless: Vec::new(),
         hosted: Vec::new(),

@@ -1,9 +1,7 @@
 //! Errors that keep a placement member from starting or force it to stop.
 
 use quorate_engine::EngineError;
-use quorate_proto::reason;
 use quorate_proto::text::plural;
-use quorate_proto::version::Feature;
 use quorate_server::listen::ListenError;
 use thiserror::Error;
 
@@ -68,8 +66,7 @@ pub enum PlacementError {
     RunsElsewhere { member: u64, address: String, folder: String },
     #[error(
         "this member is registered at {joined} and its group cannot reach it at {now}: start it \
-         with its registered address; to move it, set advertise, which {}",
-        reason::needs_version(Feature::AnyMove)
+         with its registered address; to move it, set advertise"
     )]
     AddressMoved { joined: String, now: String },
     #[error("{0}")]

@@ -23,6 +23,4 @@ pub use error::PlacementError;
 #[doc(hidden)]
 pub use shell::pd_http;
 pub use shell::recovery::MemberDataDir;
-#[doc(hidden)]
-pub use shell::recovery::MemberDataDir as MemberFolder;
-pub use shell::{ExtraPages, run, run_in_node, run_with};
+pub use shell::{ExtraPages, run};

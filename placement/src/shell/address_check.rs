@@ -61,7 +61,7 @@ pub(crate) async fn check_address(
         bound.ip().is_loopback() && registered_ip.is_some_and(|it| !it.ip().is_loopback());
     let check = AddressCheck {
         probe,
-        may_register: has_joined || (start.state.allows_any_move() && !lacks_settings),
+        may_register: has_joined || !lacks_settings,
         is_alone: !has_joined && start.applied.members.len() <= 1,
         advertised,
         listen_address: registered_ip.and(listen::advertised("", bound).ok()),

@@ -151,7 +151,7 @@ pub(super) async fn call(dialer: &Dialer, member: &PlacementMember, me: NodeId) 
         dialer.dial(&member.address).await.map_err(|why| format!("unreachable: {why}"))?;
     let result = FoundingClient::new(channel).compare(FoundingRequest { member_id: me.0 }).await;
     result.map(Response::into_inner).map_err(|status| match status.code() {
-        Code::Unimplemented => "it runs an older version: upgrade it to this version".to_owned(),
+        Code::Unimplemented => "it is not a placement member".to_owned(),
         _ => status.message().to_owned(),
     })
 }

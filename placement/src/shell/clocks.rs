@@ -17,7 +17,7 @@ use quorate_proto::wire::placement::{
 use quorate_server::listen::Caller;
 use tokio::time::timeout;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use super::GrpcResult;
 use super::context::ServiceContext;
@@ -80,8 +80,7 @@ impl ClockReader {
             tokio::spawn(async move {
                 let mut client = ClockClient::new(Channel::clone(&channel));
                 let wall_ms = match timeout(ROUND_TIMEOUT, client.read_wall(request)).await {
-                    Ok(Ok(response)) => Some(response.into_inner().wall_ms),
-                    Ok(Err(status)) if status.code() == Code::Unimplemented => None,
+                    Ok(Ok(response)) => response.into_inner().wall_ms,
                     Ok(Err(_)) | Err(_) => {
                         all.lock().retain(|_, open| !Arc::ptr_eq(open, &channel));
                         return;

@@ -13,7 +13,6 @@ use quorate_consensus::snapshot::SnapshotSource;
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::forwarding::FORWARD_TO;
 use quorate_proto::identity::Recipient;
-use quorate_proto::version::Feature;
 use quorate_proto::wire::consistency::{CheckRequest, StateChecksum};
 use quorate_proto::{NodeId, PeerId, RegionId, StoreId};
 use tokio::sync::mpsc;
@@ -75,9 +74,7 @@ impl MemberChecks {
                 () = sleep(TICK) => {}
             }
             let as_leader = self.context.with_leader(|leader, state| {
-                let is_allowed = state.allows(Feature::ConsistencyChecks);
-                let interval =
-                    if is_allowed { state.settings().consistency_interval_ms() } else { 0 };
+                let interval = state.settings().consistency_interval_ms();
                 let regions = leader.tree().iter().map(|info| info.region.id);
                 schedule.advance(clock::wall_ms(), interval, regions.chain([GROUP]));
             });

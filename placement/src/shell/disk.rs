@@ -19,7 +19,7 @@ use prost::Message;
 use quorate_engine::{Cf, Direction, Engine, EngineError, WriteBatch};
 use quorate_proto::NodeId;
 use quorate_proto::limits::KNOWN_VERSION;
-use quorate_proto::version::{Feature, allows};
+use quorate_proto::version::FLOOR_VERSION;
 use quorate_proto::wire::placement_state as wire;
 
 use crate::core::driver::applied::AppliedStatus;
@@ -30,11 +30,8 @@ use crate::error::PlacementError;
 
 /// Newest data directory format that this version can read.
 const FORMAT: u32 = KNOWN_VERSION;
-/// Format of an initial member's data directory.
-const INITIAL_MEMBER_FORMAT: u32 = 1;
-/// Format of a joined member's directory. It is higher so that older versions reject the directory
-/// instead of mistaking it for another group's.
-const JOINED_MEMBER_FORMAT: u32 = 2;
+/// Format of a new data directory, until the cluster version raises it.
+const INITIAL_FORMAT: u32 = FLOOR_VERSION;
 
 const IDENTITY: &[u8] = b"identity";
 const DATA_DIR_IDS: &[u8] = b"folders";
@@ -156,9 +153,8 @@ pub(crate) fn read_identity(
     Ok(Some(Identity { member: NodeId(member_id), initial_members, joined }))
 }
 
-/// Raises the directory's format to the cluster version, if that allows
-/// [`Feature::RolesAndRestore`]. An older binary then reports that it is too old, instead of
-/// reporting newer records as damaged.
+/// Raises the directory's format to the cluster version. An older binary then reports that it is
+/// too old, instead of reporting newer records as damaged.
 ///
 /// # Errors
 /// Fails if the engine cannot be read.
@@ -168,9 +164,7 @@ pub(crate) fn require_version(
     version: u32,
 ) -> Result<(), EngineError> {
     let stored = stored_identity(engine)?;
-    if let Some(stored) =
-        stored.filter(|stored| allows(version, Feature::RolesAndRestore) && version > stored.format)
-    {
+    if let Some(stored) = stored.filter(|stored| version > stored.format) {
         batch.put(Cf::Meta, IDENTITY, wire::Identity { format: version, ..stored }.encode_to_vec());
     }
     Ok(())
@@ -186,7 +180,7 @@ pub(crate) fn init_joining(
     joined: &JoinedMember,
 ) -> Result<(), PlacementError> {
     check_empty(engine, dir)?;
-    let mut batch = joined_batch(JOINED_MEMBER_FORMAT, NodeId(0), joined, &[]);
+    let mut batch = joined_batch(INITIAL_FORMAT, NodeId(0), joined, &[]);
     batch.delete(Cf::Meta, DATA_DIR_IDS);
     Ok(engine.write_synced(batch)?)
 }
@@ -201,7 +195,7 @@ pub(crate) fn save_joined(
     joined: &JoinedMember,
     members: &[PlacementMember],
 ) -> Result<(), PlacementError> {
-    let mut batch = joined_batch(JOINED_MEMBER_FORMAT, member, joined, members);
+    let mut batch = joined_batch(INITIAL_FORMAT, member, joined, members);
     AppliedStatus::empty().put(&mut batch);
     Ok(engine.write_synced(batch)?)
 }
@@ -216,7 +210,7 @@ pub(crate) fn save_address(
     joined: &JoinedMember,
     members: &[PlacementMember],
 ) -> Result<(), PlacementError> {
-    let format = stored_identity(engine)?.map_or(JOINED_MEMBER_FORMAT, |stored| stored.format);
+    let format = stored_identity(engine)?.map_or(INITIAL_FORMAT, |stored| stored.format);
     Ok(engine.write_synced(joined_batch(format, member, joined, members))?)
 }
 
@@ -339,7 +333,7 @@ pub(super) fn init_batch(
     dir_ids: &DataDirIds,
 ) -> WriteBatch {
     let identity = wire::Identity {
-        format: INITIAL_MEMBER_FORMAT,
+        format: INITIAL_FORMAT,
         member_id: id.0,
         initial_members: group.iter().map(Into::into).collect(),
         ..wire::Identity::default()

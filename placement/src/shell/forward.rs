@@ -39,41 +39,33 @@ pub(super) struct MemberForwarding {
     upstreams: Upstreams,
 }
 
-/// How a call of a TiKV client is forwarded.
-enum Mode {
-    /// Relayed unchanged: the permission that the RPC requires is the only authorization check.
-    Relay,
-    /// Forwarded by its service, which first checks the message against the caller's role.
-    ByService,
-}
-
-/// Returns how a call is forwarded, or `None` if it never is. A leader before 0.1.2 sees the
-/// follower's permissions, not the caller's, so a call whose handler makes its own authorization
-/// check must not use [`Mode::Relay`].
-fn mode(path: &str) -> Option<Mode> {
-    match path.strip_prefix("/pdpb.PD/")? {
-        "Tso"
-        | "GetMinTS"
-        | "GetRegion"
-        | "GetPrevRegion"
-        | "GetRegionByID"
-        | "QueryRegion"
-        | "ScanRegions"
-        | "BatchScanRegions"
-        | "GetStore"
-        | "GetAllStores"
-        | "SplitRegions"
-        | "SplitAndScatterRegions"
-        | "ScatterRegion"
-        | "GetOperator"
-        | "GetGCSafePoint"
-        | "GetGCState"
-        | "UpdateGCSafePoint"
-        | "AdvanceTxnSafePoint"
-        | "AdvanceGCSafePoint" => Some(Mode::Relay),
-        "UpdateServiceGCSafePoint" => Some(Mode::ByService),
-        _ => None,
-    }
+/// Returns whether a follower forwards this call of a TiKV client.
+fn is_forwardable(path: &str) -> bool {
+    matches!(
+        path.strip_prefix("/pdpb.PD/"),
+        Some(
+            "Tso"
+                | "GetMinTS"
+                | "GetRegion"
+                | "GetPrevRegion"
+                | "GetRegionByID"
+                | "QueryRegion"
+                | "ScanRegions"
+                | "BatchScanRegions"
+                | "GetStore"
+                | "GetAllStores"
+                | "SplitRegions"
+                | "SplitAndScatterRegions"
+                | "ScatterRegion"
+                | "GetOperator"
+                | "GetGCSafePoint"
+                | "GetGCState"
+                | "UpdateGCSafePoint"
+                | "UpdateServiceGCSafePoint"
+                | "AdvanceTxnSafePoint"
+                | "AdvanceGCSafePoint"
+        )
+    )
 }
 
 impl MemberForwarding {
@@ -124,21 +116,17 @@ impl MemberForwarding {
 impl ForwardingPolicy for MemberForwarding {
     fn upstream(&self, request: &mut Request<Body>) -> Result<Option<Arc<Upstream>>, Status> {
         let named = take_target(request, FORWARD_TO, &self.service_context.local.me.address);
-        let (slot, address, mode) = if let Some(address) = named {
-            (self.slot_of(&address)?, address, Mode::Relay)
-        } else if let Some(mode) = mode(request.uri().path())
+        let (slot, address) = if let Some(address) = named {
+            (self.slot_of(&address)?, address)
+        } else if is_forwardable(request.uri().path())
             && let Some(leader) = self.target(request)
         {
-            (LEADER_SLOT, leader, mode)
+            (LEADER_SLOT, leader)
         } else {
             return super::identity::check(request, &self.service_context).map(|()| None);
         };
         let caller = Caller::of(request.extensions())?.clone();
         let upstream = self.upstreams.get(&caller, slot, address)?;
-        if let Mode::ByService = mode {
-            request.extensions_mut().insert(upstream);
-            return Ok(None);
-        }
         request.headers_mut().remove(FORWARDED_HOST);
         // End the stream when this member stops, and refuse the next frame after the caller's role
         // is revoked.

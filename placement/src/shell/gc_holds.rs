@@ -4,21 +4,19 @@ use std::sync::Arc;
 
 use quorate_proto::access::{AccessRole, Principal, authorize_hold};
 use quorate_proto::wire::pdpb;
-use quorate_proto::wire::pdpb::pd_client::PdClient;
 use quorate_proto::wire::placement::gc_holds_server::GcHolds;
 use quorate_proto::wire::placement::{
     ListGcHoldsRequest, ListGcHoldsResponse, RemoveGcHoldRequest, RemoveGcHoldResponse,
 };
-use quorate_server::forward::Upstream;
 use quorate_server::listen::Caller;
-use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 
 use super::GrpcResult;
 use super::context::ServiceContext;
 use crate::core::driver::requests::gc_holds::OwnedHold;
 
-/// Metadata in which a forwarding follower names the owner of a hold. Trusted only from a node.
+/// Metadata in which a follower of 0.1.8 names the owner of a hold that it forwards under its own
+/// identity. Trusted only from a node.
 const OWNER: &str = "quorate-hold-owner-bin";
 
 /// Implements the `GcHolds` gRPC service.
@@ -59,14 +57,5 @@ pub(super) async fn update(
         }
         Principal::Plain | Principal::LacksTls | Principal::LacksCertificate => None,
     };
-    // Forward only after authorizing: the leader sees this member's permissions, not the caller's.
-    if let Some(upstream) = request.extensions().get::<Arc<Upstream>>() {
-        let mut leader = PdClient::new(upstream.channel.clone());
-        let mut request = Request::new(request.into_inner());
-        if let Some(owner) = owner {
-            request.metadata_mut().insert_bin(OWNER, MetadataValue::from_bytes(owner.as_bytes()));
-        }
-        return leader.update_service_gc_safe_point(request).await;
-    }
     context.handle(request.map(|request| OwnedHold { request, owner })).await
 }

@@ -28,7 +28,7 @@ impl From<PlacementRefusal> for Status {
             RefusalKind::DeadlineExceeded => Code::DeadlineExceeded,
         };
         let mut status = Status::new(code, refusal.message);
-        // Send an empty value if there is no address: a missing key indicates an older version.
+        // Send an empty value if there is no address: 0.1.8 takes a missing key for a confirmation.
         let recorded_address = Some(refusal.recorded_address.unwrap_or_default());
         let known_group = refusal.known_group.map(encode_group);
         for (key, value) in [
@@ -61,9 +61,8 @@ fn decode_group(text: &str) -> Option<KnownGroup> {
     })
 }
 
-/// Converts a member's error status. An older version omits the requester's registered address,
-/// which is then assumed to be `own_address`.
-pub(crate) fn from_status<A>(status: &Status, own_address: &str) -> MemberResponse<A> {
+/// Converts a member's error status.
+pub(crate) fn from_status<A>(status: &Status) -> MemberResponse<A> {
     if status.metadata().contains_key(MISDIRECTED) {
         return MemberResponse::NoResponse(status.message().to_owned());
     }
@@ -93,11 +92,9 @@ pub(crate) fn from_status<A>(status: &Status, own_address: &str) -> MemberRespon
         | Code::Unauthenticated => RefusalKind::Unavailable,
     };
     let metadata = |key| Some(status.metadata().get(key)?.to_str().ok()?.to_owned());
-    let recorded_address =
-        Some(metadata(RECORDED_ADDRESS).unwrap_or_else(|| own_address.to_owned()));
     MemberResponse::Refused(PlacementRefusal {
         leader: metadata(LEADER_HINT),
-        recorded_address,
+        recorded_address: metadata(RECORDED_ADDRESS),
         known_group: metadata(KNOWN_GROUP).as_deref().and_then(decode_group),
         responder: metadata(RESPONDER).and_then(|id| id.parse().ok()).map(NodeId),
         ..PlacementRefusal::new(kind, status.message())
@@ -110,7 +107,7 @@ mod tests {
 
     #[test]
     fn errors_round_trip_with_the_registered_address() {
-        let reply = |status| from_status::<()>(&status, "m4:1");
+        let reply = |status| from_status::<()>(&status);
         assert!(matches!(reply(Status::unimplemented("")), MemberResponse::NoResponse(_)));
         let refusal = |reply| match reply {
             MemberResponse::Refused(refusal) => refusal,
@@ -128,10 +125,7 @@ mod tests {
             ..sent
         };
         assert_eq!(refusal(reply(sent.clone().into())), sent);
-        // A member that runs an older version.
-        assert_eq!(
-            recorded_address(reply(Status::unavailable("no leader"))).as_deref(),
-            Some("m4:1")
-        );
+        // A refusal from outside the driver, such as a denied permission, confirms no address.
+        assert_eq!(recorded_address(reply(Status::permission_denied("no"))), None);
     }
 }

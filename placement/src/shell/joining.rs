@@ -86,7 +86,7 @@ pub(crate) async fn call(
             Err(status) if status.source().is_some() => {
                 MemberResponse::NoResponse(status.to_string())
             }
-            Err(status) => from_status(&status, &request.address),
+            Err(status) => from_status(&status),
         }
     };
     let result = tokio::time::timeout(RPC_TIMEOUT, call).await;

@@ -14,7 +14,6 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use quorate_proto::route::MAX_CONNECTION;
-use quorate_proto::version::Feature;
 use quorate_proto::wire::placement::routes_server::Routes;
 use quorate_proto::wire::placement::{RawClientReport, RawClientReportResponse};
 use quorate_server::listen::Caller;
@@ -53,7 +52,6 @@ pub(super) fn key_encoding<'k, R>(
         memcomparable: state & MEMCOMPARABLE != 0,
         decodes_boundaries: state & DECODES != 0,
         connection: state >> FLAG_BITS,
-        supports_route_tags: context.state.read().allows(Feature::RouteTags),
     };
     let mut encoding =
         keys.into_iter().fold(KeyEncoding::Guessed(hints), KeyEncoding::with_evidence);

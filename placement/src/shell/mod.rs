@@ -39,7 +39,6 @@ mod placement_service;
 mod quotas;
 mod readiness;
 pub(crate) mod recovery;
-mod saved_copies;
 mod server;
 mod start;
 mod state_machine;
@@ -52,10 +51,10 @@ mod witness;
 
 use std::future::Future;
 use std::net::{SocketAddr, TcpListener};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use quorate_consensus::options::RaftOptions;
 use quorate_consensus::shell::consistency::CheckedMachine;
 use quorate_consensus::shell::{MAILBOX_BYTES, Node, NodeOptions};
@@ -85,6 +84,10 @@ type GrpcResult<T> = Result<tonic::Response<T>, tonic::Status>;
 /// Runs a placement member until `shutdown` resolves, then transfers leadership, drains and
 /// returns.
 ///
+/// `extra` adds pages to the status address, and `source` makes the configuration dynamic. In a
+/// node, `own_store` is the address that its store advertises: if this member founds a cluster,
+/// that store gets the first regions.
+///
 /// Needs a tokio runtime with timers and IO enabled. The Raft group runs on dedicated threads,
 /// and so do the connections on a machine with four cores or more.
 /// Connection tasks on that runtime may keep the data directory locked until they end.
@@ -92,61 +95,23 @@ type GrpcResult<T> = Result<tonic::Response<T>, tonic::Status>;
 /// # Errors
 /// Fails on an invalid configuration, an unusable data directory or port, or a later disk or server
 /// failure.
-pub async fn run(
-    config: PlacementConfig,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> Result<(), PlacementError> {
-    start(config, |_, _| axum::Router::new(), None, None, Box::pin(shutdown)).await
-}
-
-/// Like [`run`], with additional pages on the status address and dynamic configuration.
-///
-/// # Errors
-/// See [`run`].
-pub async fn run_with(
+pub fn run(
     config: PlacementConfig,
     extra: ExtraPages,
-    source: Arc<dyn ConfigSource<PlacementConfig>>,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> Result<(), PlacementError> {
-    start(config, extra, Some(source), None, Box::pin(shutdown)).await
-}
-
-/// Like [`run_with`], in a process whose store advertises `own_store`. If this member founds a
-/// cluster, that store gets the first regions.
-///
-/// # Errors
-/// See [`run`].
-pub async fn run_in_node(
-    config: PlacementConfig,
-    extra: ExtraPages,
-    source: Arc<dyn ConfigSource<PlacementConfig>>,
-    own_store: String,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> Result<(), PlacementError> {
-    start(config, extra, Some(source), Some(own_store), Box::pin(shutdown)).await
-}
-
-type MemberConfigSource = Option<Arc<dyn ConfigSource<PlacementConfig>>>;
-type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
-
-/// Boxes the future, so that it is compiled once here and not in each caller.
-fn start(
-    config: PlacementConfig,
-    extra: ExtraPages,
-    source: MemberConfigSource,
+    source: Option<Arc<dyn ConfigSource<PlacementConfig>>>,
     own_store: Option<String>,
-    shutdown: Boxed<()>,
-) -> Boxed<Result<(), PlacementError>> {
+    shutdown: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, Result<(), PlacementError>> {
+    // A boxed future is compiled once here, and not in each caller.
     Box::pin(run_member(config, extra, source, own_store, shutdown))
 }
 
 async fn run_member(
     mut config: PlacementConfig,
     extra: ExtraPages,
-    source: MemberConfigSource,
+    source: Option<Arc<dyn ConfigSource<PlacementConfig>>>,
     own_store: Option<String>,
-    mut shutdown: Boxed<()>,
+    mut shutdown: BoxFuture<'static, ()>,
 ) -> Result<(), PlacementError> {
     config.check().map_err(PlacementError::Config)?;
     let (sockets, bound) = open_sockets(&config, extra)?;
@@ -221,7 +186,6 @@ async fn run_member(
         error = checks.run(node.monitor()) => Err(error),
         Err(error) = history::report_copy(&context, &engine) => Err(error.into()),
         never = founding::call_silent_nodes(&context) => match never {},
-        never = saved_copies::ask_stores(&context) => match never {},
         never = status::track_links(&context) => match never {},
         never = supervisor::report(move || readiness.ready()) => match never {},
     };

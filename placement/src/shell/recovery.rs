@@ -124,22 +124,3 @@ pub(super) fn check_not_superseded(engine: &dyn Engine, path: &Path) -> Result<(
         ))),
     }
 }
-
-// Deprecated aliases for the method names of release 0.1.0.
-#[doc(hidden)]
-impl MemberDataDir {
-    #[deprecated(since = "0.1.1", note = "use `open_former`")]
-    pub fn former(path: &Path) -> Result<Option<(Self, SurvivingState)>, PlacementError> {
-        Self::open_former(path)
-    }
-
-    #[deprecated(since = "0.1.1", note = "use `open_empty`")]
-    pub fn empty(path: &Path) -> Result<Option<Self>, PlacementError> {
-        Self::open_empty(path)
-    }
-
-    #[deprecated(since = "0.1.1", note = "use `bootstrap`")]
-    pub fn found(&self, rebuilt: RebuiltPlacement) -> Result<(), PlacementError> {
-        self.bootstrap(rebuilt)
-    }
-}

@@ -105,7 +105,7 @@ fn own_build() -> wire::ProcessBuild {
     wire::ProcessBuild { process: String::new(), version, commit }
 }
 
-/// A member's report about itself. An older release omits the optional parts.
+/// A member's report about itself. An optional part is missing if its call has failed.
 #[derive(Default)]
 struct MemberProbe {
     is_healthy: bool,

@@ -5,8 +5,7 @@ use quorate_placement::core::cluster::report::{HostedReplica, ReceivedReport};
 use quorate_placement::core::cluster::tree::RegionStatus;
 use quorate_placement::core::leader::{CLAIM_GRACE, HISTORY_FORKED, Leader};
 use quorate_placement::core::replicated::command::Command;
-use quorate_proto::limits::RAISED_EPOCHS_SINCE;
-use quorate_proto::version::Feature;
+use quorate_proto::version::FLOOR_VERSION;
 use quorate_proto::wire::placement_state::BeginEra;
 use quorate_proto::{Epoch, Peer, PeerId, Region, Role, StoreId, Term, generation};
 
@@ -24,8 +23,8 @@ struct Placement {
 
 impl Placement {
     /// Returns a cluster of five stores, in which s1 leads these regions in term 7.
-    fn at_version(version: u32, regions: &[Region]) -> Self {
-        let machine = TestState::at_version(version, 5);
+    fn new(regions: &[Region]) -> Self {
+        let machine = TestState::at_version(FLOOR_VERSION, 5);
         let leader = Leader::new(Term(1), &machine.state, seconds(0));
         let mut placement =
             Self { machine, leader, second: 0, running: vec![1, 2, 3, 4, 5], heard: Vec::new() };
@@ -33,10 +32,6 @@ impl Placement {
         let led = regions.iter().map(|region| status_led_by(region, 1, 7));
         placement.deliver(report(1, true, led.collect()));
         placement
-    }
-
-    fn new(regions: &[Region]) -> Self {
-        Self::at_version(RAISED_EPOCHS_SINCE, regions)
     }
 
     fn deliver(&mut self, report: ReceivedReport) {
@@ -199,30 +194,15 @@ fn a_leader_that_is_only_cut_off_from_placement_is_not_outranked() {
 
 #[test]
 fn a_copy_of_placement_raises_all_regions_before_the_lost_history_returns() {
-    for version in [RAISED_EPOCHS_SINCE, Feature::RecordedCopies.since()] {
-        let mut copy = Placement::at_version(version, &[]);
-        assert_ne!(copy.insist(&whole(), 9), raise());
-        let min_epoch_version = copy.leader.on_member_copy_accepted(&copy.machine.state);
-        copy.machine
-            .apply(Command::BeginEra(BeginEra { min_epoch_version, ..BeginEra::default() }));
-        if version > RAISED_EPOCHS_SINCE {
-            copy.fail_over();
-        }
-        assert_eq!(copy.insist(&whole(), 9), raise());
-        copy.deliver(report(2, false, vec![status_led_by(&raised(&whole()), 2, 9)]));
-        copy.deliver(report(1, false, vec![status_led_by(&halves()[0], 1, 7)]));
-        assert_eq!(copy.route("a"), Some(raised(&whole())));
-    }
-}
-
-#[test]
-fn an_older_cluster_version_is_named_as_the_obstacle() {
-    let mut placement = Placement::at_version(RAISED_EPOCHS_SINCE - 1, &halves());
-    placement.stop(1);
-    assert_eq!(placement.insist(&whole(), 9), None);
-    assert!(placement.conditions()[0].contains("settings set cluster_version=16"));
-    placement.machine.apply(Command::ChangeSettings(vec![("cluster_version".into(), "16".into())]));
-    assert_eq!(placement.insist(&whole(), 9), raise());
+    let mut copy = Placement::new(&[]);
+    assert_ne!(copy.insist(&whole(), 9), raise());
+    let min_epoch_version = copy.leader.version_above_lost_history();
+    copy.machine.apply(Command::BeginEra(BeginEra { min_epoch_version, ..BeginEra::default() }));
+    copy.fail_over();
+    assert_eq!(copy.insist(&whole(), 9), raise());
+    copy.deliver(report(2, false, vec![status_led_by(&raised(&whole()), 2, 9)]));
+    copy.deliver(report(1, false, vec![status_led_by(&halves()[0], 1, 7)]));
+    assert_eq!(copy.route("a"), Some(raised(&whole())));
 }
 
 #[test]

@@ -165,7 +165,7 @@ pub fn report(store: u64, full: bool, regions: Vec<RegionStatus>) -> ReceivedRep
         regions,
         full,
         sequence: 1,
-        acked: None,
+        acked: 0,
         refusals: Vec::new(),
         leaderless: Vec::new(),
         hosted: Vec::new(),

@@ -3,9 +3,9 @@
 use std::future::{pending, ready};
 
 use quorate_engine::{Cf, Engine, RocksEngine, RocksOptions, WriteBatch};
-use quorate_placement::{PlacementConfig, run};
+use quorate_placement::PlacementConfig;
 
-use crate::support::{Member, free_address, group, run_once_unlocked, single_member_config};
+use crate::support::{Member, free_address, group, run, run_once_unlocked, single_member_config};
 
 async fn startup_error(config: PlacementConfig) -> String {
     run_once_unlocked(config, pending()).await.unwrap_err().to_string()
@@ -59,7 +59,7 @@ async fn foreign_data_directories_are_refused() {
     let member = Member::start_ready(first.clone()).await;
     let (listen, status_address) = (free_address(), String::new());
     let second = PlacementConfig { listen, status_address, ..first.clone() };
-    let error = run(second, pending()).await.unwrap_err().to_string();
+    let error = run(second, Box::pin(pending())).await.unwrap_err().to_string();
     assert!(error.contains("in use by another process"), "{error}");
     member.stop().await;
 

@@ -5,8 +5,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use quorate_engine::EngineError;
-use quorate_placement::{PlacementConfig, PlacementError, run};
+use quorate_placement::{PlacementConfig, PlacementError};
 use quorate_proto::wire::pdpb::pd_client::PdClient;
 use quorate_proto::wire::placement::placement_client::PlacementClient;
 use quorate_proto::wire::{metapb, pdpb, placement as wire};
@@ -64,6 +65,14 @@ pub fn group(dir: &Path, count: u64) -> Vec<PlacementConfig> {
     addresses.iter().enumerate().map(member_config).collect()
 }
 
+/// Runs a member without extra pages or dynamic configuration.
+pub async fn run(
+    config: PlacementConfig,
+    shutdown: BoxFuture<'static, ()>,
+) -> Result<(), PlacementError> {
+    quorate_placement::run(config, |_, _| axum::Router::new(), None, None, shutdown).await
+}
+
 /// Runs a member, retrying while its data directory is locked.
 ///
 /// The connection tasks of a member that has just stopped may still hold its engine, because they
@@ -74,7 +83,7 @@ pub async fn run_once_unlocked(
 ) -> Result<(), PlacementError> {
     let (shutdown, start) = (shutdown.shared(), Instant::now());
     loop {
-        match run(config.clone(), shutdown.clone()).await {
+        match run(config.clone(), shutdown.clone().boxed()).await {
             Err(PlacementError::Engine(EngineError::Locked { .. }))
                 if start.elapsed() < TIMEOUT => {}
             // A test that waits for another member would otherwise report only a timeout.
@@ -367,10 +376,11 @@ fn report<'a>(
         cluster_id: joined.cluster_id,
         store_id: joined.store_id,
         incarnation: 7,
-        known_version: 5,
+        known_version: quorate_proto::limits::KNOWN_VERSION,
         regions: regions.map(led).collect(),
         full,
         sequence,
+        answered: sequence,
         ..wire::StoreReport::default()
     }
 }

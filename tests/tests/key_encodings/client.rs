@@ -59,6 +59,8 @@ pub(crate) struct ModelClient {
     language: Language,
     connection: Connection,
     hints: EncodingHints,
+    /// If false, the client removes the route tags, so that no store can check them.
+    keeps_tags: bool,
     /// Routes with decoded boundaries, sorted by their start.
     cache: Vec<Region>,
     rng: SmallRng,
@@ -74,15 +76,11 @@ impl ModelClient {
     ) -> Self {
         let is_mixed = connection == Connection::Mixed;
         let number = u32::from(connection != Connection::Relayed);
-        let hints = EncodingHints {
-            raw: is_mixed,
-            decodes_boundaries: is_mixed,
-            supports_route_tags: tags,
-            ..Default::default()
-        };
+        let hints =
+            EncodingHints { raw: is_mixed, decodes_boundaries: is_mixed, ..Default::default() };
         let (hints, rng) =
             (EncodingHints { connection: number, ..hints }, SmallRng::seed_from_u64(seed));
-        Self { kind, language, connection, hints, cache: Vec::new(), rng }
+        Self { kind, language, connection, hints, keeps_tags: tags, cache: Vec::new(), rng }
     }
 
     pub(crate) fn scan(
@@ -297,10 +295,7 @@ impl ModelClient {
     ) -> Outcome<Option<Region>> {
         let hints = match self.connection {
             Connection::Own | Connection::Mixed => self.hints,
-            Connection::Relayed => EncodingHints {
-                supports_route_tags: self.hints.supports_route_tags,
-                ..Default::default()
-            },
+            Connection::Relayed => EncodingHints::default(),
             Connection::Arbitrary => {
                 let (raw, memcomparable, decodes) = self.rng.random();
                 EncodingHints { raw, memcomparable, decodes_boundaries: decodes, ..self.hints }
@@ -317,7 +312,12 @@ impl ModelClient {
             true => Lookup { request: Previous(request), encoding }.find_previous(&cluster.tree),
             false => Lookup { request, encoding }.find(&cluster.tree),
         };
-        found.map(|info| self.decode((&info.region).into())).transpose()
+        let Some(info) = found else { return Ok(None) };
+        let mut region = Region::from(&info.region);
+        if !self.keeps_tags {
+            region.id = RouteTag::detach(region.id).0.0;
+        }
+        self.decode(region).map(Some)
     }
 
     /// Decodes the boundaries as clients do: bytes after a complete encoded key are ignored.

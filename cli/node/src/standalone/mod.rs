@@ -40,7 +40,8 @@ async fn run_placement(matches: &ArgMatches) -> CliResult {
     check_not_a_node(&config.data)?;
     let (failure, failed) = oneshot::channel();
     let shutdown = protect_until_signal(config.data.clone(), protection, failure);
-    let result = quorate_placement::run_with(config, console, source, shutdown).await;
+    let result =
+        quorate_placement::run(config, console, Some(source), None, Box::pin(shutdown)).await;
     exit_with(result, failed)
 }
 

@@ -84,8 +84,13 @@ fn run_member(node: &NodeContext, stopping: watch::Receiver<bool>) -> CliResult 
     let config = PlacementConfig { join: seeds(node), ..node.member.clone() };
     let (config, settings) = MemberSettings::open(&config, node.settings.clone())?;
     let (settings, store) = (Arc::new(settings), node.addresses.store.advertise.clone());
-    let member =
-        quorate_placement::run_in_node(config, console, settings, store, stopped(stopping));
+    let member = quorate_placement::run(
+        config,
+        console,
+        Some(settings),
+        Some(store),
+        Box::pin(stopped(stopping)),
+    );
     match on_new_runtime(node, Box::pin(supervisor::unreported(member)))? {
         Ok(()) => Ok(()),
         Err(PlacementError::Left(_)) => {

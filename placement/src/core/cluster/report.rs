@@ -18,24 +18,6 @@ pub const MAX_REPORTED_REGIONS: usize = 50_000;
 /// Maximum number of unreachable stores per report. The rest are ignored.
 pub const MAX_UNREACHABLE: usize = 64;
 
-/// The newest cluster version of release 0.1.7, which was the first to save disputed replicas.
-const FIRST_SAVING_VERSION: u32 = 18;
-
-/// What a report says about its store's saved copies of disputed replicas.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SavedCount {
-    /// The store has this many.
-    Counted(u32),
-    /// Its release saves copies, but does not report their number.
-    Uncounted,
-}
-
-impl Default for SavedCount {
-    fn default() -> Self {
-        Self::Counted(0)
-    }
-}
-
 /// Store-level statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
@@ -49,8 +31,8 @@ pub struct StoreStats {
     pub used_bytes: u64,
     /// Number of regions that it hosts a peer of.
     pub regions: u32,
-    /// Its saved copies, including those of all replicas that `regions` no longer counts.
-    pub saved: SavedCount,
+    /// Number of its saved copies, including those of replicas that `regions` no longer counts.
+    pub saved_copies: u32,
     /// Number of regions that it leads.
     pub leaders: u32,
     /// Number of operations served since it started.
@@ -75,13 +57,13 @@ pub struct StoreStats {
     pub split_bytes: u64,
     /// The number of keys above which it splits a region.
     pub split_keys: u64,
-    /// The newest cluster version that it supports; 0 if that is older than 4.
+    /// The newest cluster version that it supports.
     pub known_version: u32,
     /// The revision of the quotas that it enforces.
     pub quota_revision: u64,
     /// Whether its process refuses a volume without encryption.
     pub requires_encryption: bool,
-    /// How many times faster than a small machine it may copy replicas; 0 before release 0.1.8.
+    /// How many times faster than a small machine it may copy replicas.
     pub scale: u32,
 }
 
@@ -123,8 +105,8 @@ pub struct ReceivedReport {
     /// The report's sequence number, echoed in the response.
     pub sequence: u64,
     /// The sequence number of the newest report for which the store had received a response; 0 for
-    /// none. `None` if the store runs an older version that does not send it.
-    pub acked: Option<u64>,
+    /// none.
+    pub acked: u64,
     /// Orders that it could not execute since its last report.
     pub refusals: Vec<OrderRefusal>,
     /// Leaderless regions that the store hosts and that are missing from placement's region tree.
@@ -137,7 +119,7 @@ pub struct ReceivedReport {
     pub unreachable: Vec<StoreId>,
     /// The unreachable stores to which it cannot connect.
     pub unconnected: Vec<StoreId>,
-    /// Stores whose liveness heartbeats it receives. An older release reports none.
+    /// Stores whose liveness heartbeats it receives.
     pub heard: Vec<StoreId>,
     /// How often the network has lost or delayed each store's heartbeats to this process.
     pub late_heartbeats: BTreeMap<StoreId, u64>,
@@ -179,18 +161,13 @@ impl TryFrom<wire::StoreReport> for ReceivedReport {
             return Err(BadReport::TooManyRegions(count));
         }
         let store = StoreId(wire.store_id);
-        let saved = match wire.saved_replicas {
-            Some(copies) => SavedCount::Counted(copies),
-            None if wire.known_version < FIRST_SAVING_VERSION => SavedCount::Counted(0),
-            None => SavedCount::Uncounted,
-        };
         let stats = StoreStats {
             capacity_bytes: wire.capacity_bytes,
             available_bytes: wire.available_bytes,
             disk_id: wire.disk_id,
             used_bytes: wire.used_bytes,
             regions: wire.region_count,
-            saved,
+            saved_copies: wire.saved_replicas.unwrap_or(0),
             leaders: wire.leader_count,
             operations: wire.operations,
             stopping: wire.stopping,
@@ -229,7 +206,7 @@ impl TryFrom<wire::StoreReport> for ReceivedReport {
             regions: regions.collect::<Result<_, _>>()?,
             full: wire.full,
             sequence: wire.sequence,
-            acked: wire.answered.checked_sub(1),
+            acked: wire.answered.saturating_sub(1),
             refusals: refusals.collect(),
             leaderless: leaderless.collect::<Result<_, _>>()?,
             hosted: hosted.collect(),

@@ -186,10 +186,9 @@ pub struct StoreContact {
     pub connected: bool,
     /// The last report's sequence number and acknowledgement; see [`ReceivedReport`].
     pub(crate) sequence: u64,
-    pub(crate) acked: Option<u64>,
-    /// Reports up to this sequence number (or this time, for stores on an older release) are out of
-    /// date.
-    outdated_up_to: (u64, Instant),
+    pub(crate) acked: u64,
+    /// Reports up to this sequence number are out of date.
+    outdated_up_to: u64,
     /// The leader's running time at its last report.
     reported: Duration,
     /// The running time since which it has been reporting without interruption.
@@ -201,17 +200,7 @@ impl StoreContact {
     /// [`StoreContacts::mark_outdated`]. A report can be delayed arbitrarily, so its arrival time
     /// proves nothing; it must acknowledge a response that placement sent after that call.
     pub fn is_current(&self) -> bool {
-        let (sequence, at) = self.outdated_up_to;
-        match self.acked {
-            Some(acked) => acked > sequence,
-            // An older version sends no acknowledgement.
-            None => self.at > at,
-        }
-    }
-
-    /// Returns the sequence number up to which reports are out of date.
-    pub fn outdated_sequence(&self) -> u64 {
-        self.outdated_up_to.0
+        self.acked > self.outdated_up_to
     }
 }
 
@@ -291,7 +280,7 @@ impl StoreContacts {
         });
         // Treat the reports before the first one that this leader receives as out of date, so that
         // acknowledging another leader's response does not make a report current.
-        let first = (sequence.saturating_sub(1), Instant::default());
+        let first = sequence.saturating_sub(1);
         let outdated = before.map_or(first, |last_seen| last_seen.outdated_up_to);
         // A report from an older stream may arrive out of order.
         let sequence = before.map_or(sequence, |last_seen| last_seen.sequence.max(sequence));
@@ -312,9 +301,9 @@ impl StoreContacts {
     }
 
     /// Marks all of a store's reports so far as out of date, including those in flight.
-    pub fn mark_outdated(&mut self, store: StoreId, now: Instant) {
+    pub fn mark_outdated(&mut self, store: StoreId) {
         if let Some(last_seen) = self.last_seen.get_mut(&store) {
-            last_seen.outdated_up_to = (last_seen.sequence, now);
+            last_seen.outdated_up_to = last_seen.sequence;
         }
     }
 

@@ -92,8 +92,7 @@ impl PlacementDriver {
         let data_id = state.candidates().get(&member).map_or(0, |candidate| candidate.data_id);
         let is_own_directory =
             request.cluster_id != 0 && request.data_id == data_id && has_used(request, &registered);
-        if has_leader || !is_own_directory || !state.allows_any_move() || request.address.is_empty()
-        {
+        if has_leader || !is_own_directory || request.address.is_empty() {
             return Some(registered);
         }
         let (known, address) = (&mut self.work.provisional_addresses, request.address.clone());

@@ -61,7 +61,7 @@ fn a_member_that_lost_its_directory_never_bootstraps_again() {
     for others in [no_response(), waiting(3, 33), bootstrapped(3, &all)] {
         assert_eq!(decide(bootstrapped(2, &all), others), BootstrapDecision::Refuse(member(2)));
     }
-    // A member without a bootstrap record: it joined later, or an older version bootstrapped it.
+    // A member without a bootstrap record: it joined later, or its directory predates such records.
     assert_eq!(decide(bootstrapped(2, &[]), waiting(3, 33)), BootstrapDecision::Refuse(member(2)));
     // One waiting member is not enough: the unreachable member may have bootstrapped the group.
     assert!(matches!(decide(no_response(), waiting(3, 33)), BootstrapDecision::Wait(_)));

@@ -53,7 +53,7 @@ pub enum Founding {
 pub struct ReceivedCall<'a> {
     /// The path of the RPC.
     pub path: &'a str,
-    /// The process for which it is meant. Releases before 0.1.3 name none.
+    /// The process for which it is meant, if it names one.
     pub recipient: Option<Recipient>,
     /// Whether the caller dialed the address that this member advertises.
     pub is_to_own_address: bool,

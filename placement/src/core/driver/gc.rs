@@ -29,7 +29,7 @@ pub(super) fn advance_safe_points(ctx: &mut LeaderContext<'_>) -> Duration {
     let current = ctx.state.safe_points();
     // A cluster that has issued no timestamps has no transactions, so leave its regions quiescent.
     let is_used = ctx.oracle.lock().has_issued() || !current.txn.is_zero();
-    if !ctx.state.has_safe_points() || !is_used {
+    if !is_used {
         return INTERVAL;
     }
     if ctx.leader.resolved_ts() < current.gc {
@@ -50,11 +50,11 @@ pub(super) fn advance_safe_points(ctx: &mut LeaderContext<'_>) -> Duration {
 }
 
 impl LeaderContext<'_> {
-    /// Returns the safe points to send to stores, once the cluster version supports them.
+    /// Returns the safe points to send to stores, unless they are in the future.
     pub(super) fn safe_points_for_stores(&mut self) -> Option<wire::SafePoints> {
         let SafePoints { txn, gc } = self.state.safe_points();
-        // Older versions accepted any safe point, and one in the future would block all reads.
-        let may_send = self.state.has_safe_points() && txn.physical_ms() <= self.clock_ms();
+        // The earliest releases stored any safe point, and one in the future would block all reads.
+        let may_send = txn.physical_ms() <= self.clock_ms();
         may_send.then(|| wire::SafePoints { txn: txn.0, gc: gc.min(self.leader.resolved_ts()).0 })
     }
 

@@ -38,8 +38,8 @@ pub struct MemberClock {
     pub round: Instant,
     /// The member that responded.
     pub member: NodeId,
-    /// Its wall clock, or `None` if it runs a release that does not report it.
-    pub wall_ms: Option<u64>,
+    /// Its wall clock.
+    pub wall_ms: u64,
 }
 
 /// One member's estimate of the majority's time.
@@ -99,11 +99,8 @@ impl MajorityClock {
                 return None;
             }
             // Without an agreement, continue where the previous leader stopped.
-            let resume_ms = match (ceiling_ms, self.offset_ms) {
-                // A new cluster in which most members run an older release has no other source.
-                (0, None) => at.wall_ms,
-                _ => at.wall_ms.clamp(ceiling_ms.saturating_sub(CEILING_AHEAD_MS), ceiling_ms),
-            };
+            let resume_ms =
+                at.wall_ms.clamp(ceiling_ms.saturating_sub(CEILING_AHEAD_MS), ceiling_ms);
             self.offset_ms = self.offset_ms.max(Some(ClockOffset::at(resume_ms, at.now).min_ms));
         }
         Some(self.read(at).wall_ms)
@@ -119,8 +116,7 @@ impl MajorityClock {
         let MemberClock { round, member, wall_ms } = response;
         self.rounds.retain(|start, _| now.since(*start) <= ROUND_TIMEOUT);
         let Some(readings) = self.rounds.get_mut(&round) else { return };
-        let reading = wall_ms.map(|wall_ms| ClockOffset::between(wall_ms, round, now));
-        readings.insert(member, reading.unwrap_or(ClockOffset::UNKNOWN));
+        readings.insert(member, ClockOffset::between(wall_ms, round, now));
         let [Some(old), Some(new)] = configs.each_ref().map(|voters| median(voters, readings))
         else {
             return;
@@ -128,9 +124,7 @@ impl MajorityClock {
         let (min_ms, max_ms) = (old.min_ms.min(new.min_ms), old.max_ms.max(new.max_ms));
         self.first_quorum_at.get_or_insert(now);
         self.is_synchronized |= min_ms.abs_diff(max_ms) <= CONCLUSIVE_MS;
-        if min_ms > ClockOffset::UNKNOWN.min_ms {
-            self.offset_ms = Some(self.offset_ms.unwrap_or(min_ms).min(max_ms).max(min_ms));
-        }
+        self.offset_ms = Some(self.offset_ms.unwrap_or(min_ms).min(max_ms).max(min_ms));
     }
 }
 
@@ -147,7 +141,7 @@ impl PlacementDriver {
             return;
         }
         self.clock.rounds.insert(at.now, BTreeMap::new());
-        let own = MemberClock { round: at.now, member: me, wall_ms: Some(at.wall_ms) };
+        let own = MemberClock { round: at.now, member: me, wall_ms: at.wall_ms };
         self.record_clock(own, state, at.now);
         let others = self.local.members(state).filter(|member| member.id != me);
         let others = others.filter_map(|it| Some((it.id, self.address(it.id, state)?.to_owned())));

@@ -63,13 +63,11 @@ pub struct KnownGroup {
 /// The response of a member that is not the leader.
 #[derive(Debug)]
 struct FollowerResponse {
-    address: String,
-    /// Its member id; `None` if it runs an older version.
-    id: Option<NodeId>,
+    id: NodeId,
     /// The requester's address as recorded by this follower.
     recorded_address: String,
-    /// The follower's view of the group; `None` if it runs an older version.
-    group: Option<KnownGroup>,
+    /// The follower's view of the group.
+    group: KnownGroup,
 }
 
 /// One round of requests to the members of a group, until the leader responds. It can start from
@@ -122,15 +120,13 @@ impl LeaderSearch {
                 if let Some(leader) = refusal.leader {
                     self.to_query.push_front(leader);
                 }
-                let (id, group) = (refusal.responder, refusal.known_group);
-                self.followers.retain(|earlier| id.is_none() || earlier.id != id);
-                let follower = |recorded_address| FollowerResponse {
-                    address: address.clone(),
-                    id,
-                    recorded_address,
-                    group,
-                };
-                self.followers.extend(refusal.recorded_address.map(follower));
+                if let Some(id) = refusal.responder
+                    && let Some(recorded_address) = refusal.recorded_address
+                    && let Some(group) = refusal.known_group
+                {
+                    self.followers.retain(|earlier| earlier.id != id);
+                    self.followers.push(FollowerResponse { id, recorded_address, group });
+                }
                 refusal.message
             }
             MemberResponse::NoResponse(message) => message,
@@ -153,15 +149,16 @@ impl LeaderSearch {
         own: KnownGroup,
         voters: &[&PlacementMember],
     ) -> bool {
-        let groups = self.followers.iter().filter_map(|follower| follower.group);
+        let groups = self.followers.iter().map(|follower| follower.group);
         let newest = groups.chain([own]).max_by_key(|group| group.version).unwrap_or(own);
-        let is_from_voter = |follower: &FollowerResponse| match follower.group {
-            Some(group) if group.version >= own.version => group.is_voter,
-            // The follower's view is older or missing, so use the local one: a follower that has
-            // not yet applied its own promotion is a voter nevertheless.
-            Some(_) | None => voters.iter().any(|voter| {
-                follower.id.map_or(voter.address == follower.address, |id| id == voter.id)
-            }),
+        let is_from_voter = |follower: &FollowerResponse| {
+            if follower.group.version >= own.version {
+                follower.group.is_voter
+            } else {
+                // The follower's view is older, so use the local one: a follower that has not yet
+                // applied its own promotion is a voter nevertheless.
+                voters.iter().any(|voter| voter.id == follower.id)
+            }
         };
         let confirmations = self
             .followers

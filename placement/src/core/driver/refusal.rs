@@ -199,9 +199,6 @@ impl From<OperatorError> for PlacementRefusal {
             | OperatorError::UnrelatedStore { .. }
             | OperatorError::Rule(_)
             | OperatorError::Merge(_)
-            | OperatorError::MergesUnsupported
-            | OperatorError::ReplicaChangesUnsupported
-            | OperatorError::MemberChangesUnsupported
             | OperatorError::LastMember
             | OperatorError::NotCancellable(..) => RefusalKind::FailedPrecondition,
         };
@@ -233,7 +230,6 @@ impl From<RemoveRefusal> for PlacementRefusal {
             | RemoveRefusal::NeededAsTarget { .. }
             | RemoveRefusal::NoMajority { .. }
             | RemoveRefusal::NotUp(_)
-            | RemoveRefusal::ReplaceUnsupported
             | RemoveRefusal::CutOff(_)
             | RemoveRefusal::Alive(_) => RefusalKind::FailedPrecondition,
         };
@@ -245,8 +241,7 @@ impl From<DrainRefusal> for PlacementRefusal {
     fn from(refusal: DrainRefusal) -> Self {
         let kind = match refusal {
             DrainRefusal::Unknown(_) => RefusalKind::NotFound,
-            DrainRefusal::Unsupported
-            | DrainRefusal::SoleVoter(..)
+            DrainRefusal::SoleVoter(..)
             | DrainRefusal::OthersDrained(..)
             | DrainRefusal::Paused => RefusalKind::FailedPrecondition,
         };

@@ -326,7 +326,7 @@ impl LeaderContext<'_> {
         }
         wire::StoreOrders {
             orders: orders.into_iter().map(Into::into).collect(),
-            cluster_version: self.leader.common_version(self.state, self.at.now),
+            cluster_version: Some(self.leader.common_version(self.state, self.at.now)),
             ..wire::StoreOrders::default()
         }
     }
@@ -441,8 +441,7 @@ fn send_quotas(ctx: &mut LeaderContext<'_>) -> Duration {
 fn register_own_address(ctx: &mut LeaderContext<'_>) -> Duration {
     let (me, data_id) = (&ctx.local.me, ctx.local.data_id);
     let known = ctx.state.members().get(&me.id);
-    let may_move = data_id != 0 || ctx.state.allows_any_move();
-    if may_move && known.is_some_and(|known| known.address != me.address) {
+    if known.is_some_and(|known| known.address != me.address) {
         let PlacementMember { id, name, address, .. } = me.clone();
         let cluster_id = ctx.state.cluster().map_or(0, |cluster| cluster.id);
         let request = MemberJoinRequest { cluster_id, id: Some(id), name, address, data_id };

@@ -24,9 +24,6 @@ pub(crate) struct ClockOffset {
 }
 
 impl ClockOffset {
-    /// A clock that may show any time.
-    pub(crate) const UNKNOWN: Self = Self { min_ms: i64::MIN, max_ms: i64::MAX };
-
     /// Returns the offset of a clock that showed `wall_ms` at some time from `from` to `until`.
     pub(crate) fn between(wall_ms: u64, from: Instant, until: Instant) -> Self {
         let wall_ms = i64::try_from(wall_ms).unwrap_or(i64::MAX);

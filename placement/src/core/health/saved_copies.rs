@@ -3,10 +3,7 @@
 //!
 //! A running store counts its copies in each report. A stopped one cannot, so the leader *holds* the
 //! removal of every store that may have any, until that store has counted none. A hold begins and
-//! ends with an event, which every release replicates, so each leader finds the same holds.
-//!
-//! Release 0.1.7 saves copies, but its reports do not count them. The shell asks such a store for its
-//! list instead.
+//! ends with a replicated event, so each leader finds the same holds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,8 +12,7 @@ use quorate_consensus::time::Instant;
 use quorate_proto::{StoreId, phrase};
 
 use crate::core::cluster::events::{PendingEvent, Severity};
-use crate::core::cluster::report::SavedCount;
-use crate::core::cluster::stores::{PersistedStoreState, StoreContacts, StoreInfo};
+use crate::core::cluster::stores::{PersistedStoreState, StoreContacts};
 use crate::core::replicated::state::ClusterState;
 
 /// The kind of the event that begins a hold. A store's own report of a copy begins one too.
@@ -33,76 +29,12 @@ pub struct SavedCopies {
     held: BTreeMap<StoreId, Option<u64>>,
     /// The stores that were leaving at the last update.
     leaving: BTreeSet<StoreId>,
-    answers: BTreeMap<StoreId, CopyAnswer>,
-}
-
-/// A request for the copies of a store that does not count them.
-///
-/// It describes the store's latest report. Its answer counts only while that description holds, so
-/// a list that was made before the last replica was removed cannot show the store to be empty.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CopyQuestion {
-    /// The store to ask.
-    pub store: StoreId,
-    incarnation: u64,
-    outdated_sequence: u64,
-    replicas: u32,
-}
-
-/// A store's answer to a [`CopyQuestion`].
-#[derive(Clone, Copy, Debug)]
-pub struct CopyAnswer {
-    /// The question, which was created before the store was called.
-    pub question: CopyQuestion,
-    /// The number of copies that the store has listed.
-    pub copies: u32,
-}
-
-impl CopyQuestion {
-    /// Returns `None` unless the store's latest report is current, and lacks the count.
-    fn about(store: &StoreInfo, contacts: &StoreContacts) -> Option<Self> {
-        let contact = contacts.last(store.id)?;
-        let question = Self {
-            store: store.id,
-            incarnation: contact.incarnation,
-            outdated_sequence: contact.outdated_sequence(),
-            replicas: contact.stats.regions,
-        };
-        (contact.is_current() && contact.stats.saved == SavedCount::Uncounted).then_some(question)
-    }
 }
 
 impl SavedCopies {
     /// Returns whether a store may have copies, so that its silence does not justify its removal.
     pub fn is_held(&self, store: StoreId) -> bool {
         self.held.contains_key(&store)
-    }
-
-    /// Returns the number of a store's copies, if it has given a current one.
-    pub fn count(&self, store: &StoreInfo, contacts: &StoreContacts) -> Option<u32> {
-        let contact = contacts.last(store.id).filter(|contact| contact.is_current())?;
-        match contact.stats.saved {
-            SavedCount::Counted(copies) => Some(copies),
-            SavedCount::Uncounted => {
-                let question = CopyQuestion::about(store, contacts)?;
-                let answer = self.answers.get(&store.id)?;
-                (answer.question == question).then_some(answer.copies)
-            }
-        }
-    }
-
-    /// Returns the question to put to a store, if its count is unknown or a decision depends on it.
-    pub fn question(&self, store: &StoreInfo, contacts: &StoreContacts) -> Option<CopyQuestion> {
-        let question = CopyQuestion::about(store, contacts)?;
-        let is_needed = self.count(store, contacts).is_none()
-            || self.leaving.contains(&store.id)
-            || self.is_held(store.id);
-        (is_needed && !store.persisted_state.is_gone()).then_some(question)
-    }
-
-    /// Records a store's answer.
-    pub fn record(&mut self, answer: CopyAnswer) {
-        self.answers.insert(answer.question.store, answer);
     }
 
     /// Begins and ends holds. Returns the events that record those changes.
@@ -114,7 +46,7 @@ impl SavedCopies {
         now: Instant,
         now_ms: u64,
     ) -> Vec<PendingEvent> {
-        self.read_events(state, contacts, now);
+        self.read_events(state, contacts);
         let mut events = Vec::new();
         for store in state.stores().values().filter(|store| !store.persisted_state.is_gone()) {
             let id = store.id;
@@ -122,9 +54,10 @@ impl SavedCopies {
                 self.leaving.remove(&id);
             } else if self.leaving.insert(id) {
                 // Since its last report, it may have received a replica and saved it.
-                contacts.mark_outdated(id, now);
+                contacts.mark_outdated(id);
             }
-            let count = self.count(store, contacts);
+            let current = contacts.last(id).filter(|contact| contact.is_current());
+            let count = current.map(|contact| contact.stats.saved_copies);
             let hold = self.held.get(&id).copied();
             if hold.is_some() && count == Some(0) {
                 self.held.remove(&id);
@@ -145,7 +78,7 @@ impl SavedCopies {
             };
             if needs_event {
                 self.held.insert(id, None);
-                contacts.mark_outdated(id, now);
+                contacts.mark_outdated(id);
                 let text = phrase![
                     id,
                     " may have the only right copy of a disputed replica; it is not removed until \
@@ -157,14 +90,14 @@ impl SavedCopies {
         events
     }
 
-    fn read_events(&mut self, state: &ClusterState, contacts: &mut StoreContacts, now: Instant) {
+    fn read_events(&mut self, state: &ClusterState, contacts: &mut StoreContacts) {
         for event in state.events().after(self.last_read, 0) {
             let store = StoreId::from(event.content.node);
             let kind = event.content.kind;
             if kind == HELD || kind == ConditionKind::ReplicaSaved.name() {
                 self.held.insert(store, Some(event.sequence));
                 // The reports so far may predate the copy, so they must not end the hold.
-                contacts.mark_outdated(store, now);
+                contacts.mark_outdated(store);
             } else if kind == RELEASED {
                 self.held.remove(&store);
             }

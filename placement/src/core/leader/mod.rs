@@ -47,7 +47,6 @@ mod settings;
 use std::collections::BTreeSet;
 
 use quorate_consensus::time::Instant;
-use quorate_proto::version::Feature;
 use quorate_proto::{StoreId, Term};
 
 use self::clock::TermClock;
@@ -208,12 +207,7 @@ impl Leader {
         if self.rounds.is_due(now) {
             self.reports.forget_silent_loads(now);
             let moment = self.clock.moment(now);
-            self.health.observe_failed_transfers(
-                &self.reports,
-                self.changes.operators(),
-                state,
-                moment,
-            );
+            self.health.observe_failed_transfers(&self.reports, self.changes.operators(), moment);
         } else if !self.rounds.is_running() {
             return;
         }
@@ -236,8 +230,7 @@ impl Leader {
             );
             health.scan_for_slow_stores(reports, settings.policy(), state, moment, journal);
             forks.expire_claims(now);
-            let inputs =
-                ForkInputs { reports, cluster_version: settings.cluster_version(), moment };
+            let inputs = ForkInputs { reports, moment };
             changes.queue_orders(forks.outrank_unknown_history(state, inputs));
         } else if health.is_scanning() {
             health.scan_regions(reports, changes.lifecycles(), state, moment, journal);
@@ -252,9 +245,6 @@ impl Leader {
         raft_progress: &RaftProgress,
         now: Instant,
     ) -> Option<PlacementGroupStep> {
-        if !state.allows(Feature::MemberChanges) {
-            return None;
-        }
         let group = self.placement_group(state, raft_progress);
         self.health.watch_members(&group, self.clock.time_ms(now), &mut self.journal);
         let Parts { facts, journal, changes, membership, .. } = self.parts(state, now);
@@ -282,9 +272,6 @@ impl Leader {
     /// completed store removals and unrecorded disputes. Call it regularly; a command that was lost
     /// is returned again.
     pub fn to_propose(&mut self, state: &ClusterState, now: Instant) -> Vec<Command> {
-        if !state.allows(Feature::Plans) {
-            return Vec::new();
-        }
         let mut commands = Vec::new();
         let Parts { facts, journal, changes, .. } = self.parts(state, now);
         if let Some(plan) = changes.next_plan(&facts, journal) {
@@ -292,7 +279,7 @@ impl Leader {
             commands.push(Command::SavePlan(plan));
         }
         commands.extend(self.complete_store_removals(state, now));
-        commands.extend(self.disputes.to_record(state));
+        commands.extend(self.disputes.to_record());
         commands
     }
 
@@ -303,7 +290,7 @@ impl Leader {
         self.journal.extend(events);
         let progress = check_removals(&self.facts(state, now), &self.health, &self.changes);
         for store in progress.not_empty {
-            self.reports.require_fresh_report(store, now);
+            self.reports.require_fresh_report(store);
         }
         progress.commands
     }

@@ -13,7 +13,6 @@ use crate::core::cluster::events::Severity;
 use crate::core::cluster::report::ReceivedReport;
 use crate::core::cluster::stores::{PersistedStoreState, StoreInfo};
 use crate::core::cluster::tree::RegionStatus;
-use crate::core::health::saved_copies::CopyAnswer;
 use crate::core::replicated::command::Command;
 use crate::core::replicated::state::ClusterState;
 
@@ -83,10 +82,9 @@ impl Leader {
     ) {
         let id = info.region.id;
         let epoch = info.region.epoch;
-        let cluster_version = self.settings.cluster_version();
         // The tree consumes the report, which `forks` needs if it is rejected again.
         let repeated = self.forks.has_claim(id).then(|| info.clone());
-        let update = self.reports.record_region(info, is_full, cluster_version, moment.now);
+        let update = self.reports.record_region(info, is_full, moment.now);
         if update.was_unknown {
             self.rounds.on_new_region();
         }
@@ -121,7 +119,7 @@ impl Leader {
         }
         effects.to_repeat.push(id);
         self.reports.record_not_leading(store, id, moment.now);
-        let inputs = ForkInputs { reports: &self.reports, cluster_version, moment };
+        let inputs = ForkInputs { reports: &self.reports, moment };
         let orders = self.forks.on_report_rejected(
             inputs,
             store,
@@ -150,8 +148,7 @@ impl Leader {
         leaderless: Vec<RegionStatus>,
         moment: Moment,
     ) -> bool {
-        let cluster_version = self.settings.cluster_version();
-        let inputs = ForkInputs { reports: &self.reports, cluster_version, moment };
+        let inputs = ForkInputs { reports: &self.reports, moment };
         for info in &leaderless {
             self.changes.queue_orders(inputs.orders_for_leaderless(store, &info.region));
         }
@@ -207,10 +204,5 @@ impl Leader {
     ) -> Option<Command> {
         let Parts { facts, journal, membership, .. } = self.parts(state, now);
         membership.handle_node_report(&facts, raft_progress, report, journal)
-    }
-
-    /// Records the answer to one of the [`Self::copy_questions`].
-    pub fn record_copy_answer(&mut self, answer: CopyAnswer) {
-        self.reports.record_copy_answer(answer);
     }
 }

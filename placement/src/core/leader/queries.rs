@@ -37,7 +37,6 @@ use crate::core::cluster::slow_stores::SlowStores;
 use crate::core::cluster::stores::{StoreContacts, StoreInfo};
 use crate::core::cluster::tree::{RegionStatus, RegionTree};
 use crate::core::health::holes::Holes;
-use crate::core::health::saved_copies::CopyQuestion;
 use crate::core::replicated::command::{
     JoinRefusal, MemberJoinRequest, MemberRefusal, StoreJoinRequest,
 };
@@ -104,13 +103,8 @@ impl Leader {
     }
 
     /// Returns the newest active cluster version that every store supports.
-    pub fn common_version(&self, state: &ClusterState, now: Instant) -> Option<u32> {
+    pub fn common_version(&self, state: &ClusterState, now: Instant) -> u32 {
         self.reports.common_version(state, now)
-    }
-
-    /// Returns the questions for the stores whose reports do not count their saved copies.
-    pub fn copy_questions(&self, state: &ClusterState) -> Vec<CopyQuestion> {
-        self.reports.copy_questions(state)
     }
 
     /// Returns the addresses of the placement members that a store cannot call directly.

@@ -5,7 +5,6 @@
 //! if it holds whatever the unconfirmed parts are.
 
 use quorate_proto::quota::{self, Measure};
-use quorate_proto::version::Feature;
 use quorate_proto::wire::placement::{Quota, QuotaKeys, QuotaUsage};
 use quorate_proto::{RegionId, phrase};
 
@@ -138,12 +137,10 @@ pub(crate) fn quota_usage(tree: &RegionTree, state: &ClusterState) -> Vec<QuotaU
         let stored = Usage::of(&keys, Measure::Stored, tree);
         let live = Usage::of(&keys, Measure::Live, tree);
         let counted = if quota.limits_live_data { live } else { stored };
-        // Below cluster version 19, some stores may never measure the live size.
-        let has_live_size = state.allows(Feature::LiveQuotas) || live.is_complete();
         QuotaUsage {
             quota: Some(quota.clone()),
             used_bytes: stored.bytes,
-            live_bytes: has_live_size.then_some(live.bytes),
+            live_bytes: Some(live.bytes),
             is_complete: counted.is_complete(),
         }
     };

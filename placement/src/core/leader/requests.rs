@@ -4,7 +4,7 @@
 use quorate_consensus::time::Instant;
 use quorate_proto::phrase::Phrase;
 use quorate_proto::wire::placement_state::ChangeReceipt;
-use quorate_proto::{KeyRange, NodeId, RegionId, StoreId};
+use quorate_proto::{KeyRange, NodeId, RegionId, StoreId, generation};
 
 use super::deadlocks::DeadlockDetector;
 use super::membership::drains::{DrainRefusal, drain_store};
@@ -240,21 +240,17 @@ impl Leader {
 
 /// Damaged data.
 impl Leader {
-    /// Raises an alert for each region that has any of `keys`.
-    pub(crate) fn raise_alerts(&mut self, keys: &KeyRange, now: Instant) {
-        let now_ms = self.time_ms(now);
-        self.disputes.raise_alerts(self.reports.tree(), keys, now_ms, &mut self.journal);
-    }
-
     /// Closes the alerts within `keys`, whose replicas agree.
     pub fn close_alerts(&mut self, keys: &KeyRange, now: Instant) {
         let now_ms = self.time_ms(now);
         self.disputes.close_alerts(keys, now_ms, &mut self.journal);
     }
 
-    /// Handles a placement member's acceptance of an older copy.
-    pub fn on_member_copy_accepted(&mut self, state: &ClusterState) -> u64 {
-        self.forks.on_member_copy_accepted(state, self.reports.tree())
+    /// Returns the epoch version that all regions must reach after a placement member has accepted
+    /// an older copy, because placement may then not know which regions have lost changes.
+    pub fn version_above_lost_history(&self) -> u64 {
+        let versions = self.reports.tree().iter().map(|info| info.region.epoch.version);
+        generation::after(versions.max().unwrap_or(0)).unwrap_or(0)
     }
 
     /// Records that a lost history may have used the ids up to `id`.

@@ -27,8 +27,6 @@ pub(crate) struct AppliedSettings {
     since_ms: Option<u64>,
     /// The quotas that the events and `policy` reflect.
     quotas: QuotaList,
-    /// The cluster version as of the last update.
-    cluster_version: u32,
     /// The generation of the stores from which the hosts in `policy` were derived.
     stores_generation: Option<u64>,
 }
@@ -53,7 +51,6 @@ impl AppliedSettings {
             replicas: 3,
             since_ms: None,
             quotas: state.quotas().clone(),
-            cluster_version: 0,
             stores_generation: None,
         }
     }
@@ -67,10 +64,6 @@ impl AppliedSettings {
         self.settings.as_ref()
     }
 
-    pub(crate) fn cluster_version(&self) -> u32 {
-        self.cluster_version
-    }
-
     /// Returns the time of the current settings, which is `now_ms` if they have none yet.
     pub(crate) fn date(&mut self, now_ms: u64) -> u64 {
         *self.since_ms.get_or_insert(now_ms)
@@ -78,7 +71,6 @@ impl AppliedSettings {
 
     /// Takes over the replicated settings.
     pub(crate) fn update(&mut self, state: &ClusterState) -> SettingsChange {
-        self.cluster_version = state.cluster().map_or(0, |cluster| cluster.version);
         self.update_hosts(state);
         let replicas = state.cluster().map_or(3, |cluster| cluster.replicas);
         let settings = state.settings();

@@ -32,7 +32,7 @@ impl Default for Disk {
 
 /// Returns the disk of each of these stores.
 pub(super) fn disks_of(stores: &BTreeMap<StoreId, &StoreStats>) -> Vec<(StoreId, Disk)> {
-    // Otherwise a store of an older release would seem to have a shared disk to itself.
+    // Otherwise a store that cannot identify its disk would seem to have a shared one to itself.
     let has_ids = stores.values().all(|it| it.disk_id != 0 || it.capacity_bytes == 0);
     let mut groups: BTreeMap<(u64, StoreId), Vec<StoreId>> = BTreeMap::new();
     for (id, stats) in stores {

@@ -14,7 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_consensus::time::Instant;
-use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::{RegionId, Role, StoreId};
 
 use super::disk::{Disk, disks_of};
@@ -304,10 +303,6 @@ pub struct ClusterView {
     pub moves: usize,
     /// Number of running merges.
     pub merges: usize,
-    /// Whether schedulers may move replicas: the cluster version supports it, and the rules are known.
-    pub may_move: bool,
-    /// The cluster version.
-    pub cluster_version: u32,
     /// The scheduling policy.
     pub policy: Arc<Policy>,
     /// The store limits.
@@ -357,8 +352,6 @@ impl ClusterView {
             transfers: 0,
             moves: 0,
             merges: 0,
-            may_move: true,
-            cluster_version: KNOWN_VERSION,
             policy: Arc::clone(sources.policy),
             rates: sources.limits.rates(),
         };

@@ -10,7 +10,6 @@ use quorate_proto::{KeyRange, NodeId, RegionId, StoreId, reason};
 
 use super::health::report_older_copy;
 use super::{Cluster, FIRST};
-use crate::support::TestState;
 
 /// The events of 0.1.5.
 const ALERT: &str = "found that the replicas of r100 differ at index 9 without a majority; nothing \
@@ -136,8 +135,9 @@ fn a_disputed_replica_is_given_up_only_if_its_store_is_declared_dead() {
 }
 
 #[test]
-fn an_alert_holds_its_keys_through_splits_until_the_cluster_version_allows_a_record() {
-    let mut cluster = Cluster::from_state(TestState::at_version(16, 3), 3, 2);
+fn an_alert_holds_its_keys_through_splits_until_they_are_recorded() {
+    let mut cluster = Cluster::new(3, 2);
+    cluster.records_disputes = false;
     cluster.report_event(1, "replicas-differ", ALERT);
     assert_eq!(cluster.held_after_failover(), [100]);
     let child = cluster.regions.get_mut(&FIRST).unwrap().split_off("f", 9);
@@ -151,7 +151,7 @@ fn an_alert_holds_its_keys_through_splits_until_the_cluster_version_allows_a_rec
 
     cluster.leader.close_alerts(&KeyRange::new("f", ""), cluster.now);
     assert_eq!(cluster.held_after_failover(), [500]);
-    cluster.set("cluster_version", "17");
+    cluster.records_disputes = true;
     cluster.run_seconds(1);
     assert_eq!(cluster.machine.state.disputed_keys().to_vec(), [KeyRange::new("", "f")]);
     cluster.dispute("", "", false);
@@ -162,7 +162,8 @@ fn an_alert_holds_its_keys_through_splits_until_the_cluster_version_allows_a_rec
 fn only_an_open_alert_of_a_region_holds_it() {
     assert_eq!(reason::replicas_differ("r100", 9, false), ALERT);
     assert_eq!(reason::replicas_agree("r100"), ENDED);
-    let mut cluster = Cluster::from_state(TestState::at_version(16, 3), 3, 2);
+    let mut cluster = Cluster::new(3, 2);
+    cluster.records_disputes = false;
     cluster.report_event(1, "replicas-differ", ALERT);
     cluster.report_event(2, "replicas-differ-ended", ENDED);
     for (node, group, is_recorded) in [(3, "r101", true), (4, "placement", false), (5, "r7", false)]

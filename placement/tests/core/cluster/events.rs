@@ -4,7 +4,6 @@ use quorate_placement::core::cluster::events::{
     EventBatch, MAX_BATCH, MAX_INFO_EVENTS, MAX_SEVERE_EVENTS, PendingEvent, Severity,
 };
 use quorate_placement::core::replicated::command::{Command, Plan};
-use quorate_proto::version::Feature;
 use quorate_proto::{StoreId, Term};
 
 use super::Cluster;
@@ -45,19 +44,15 @@ fn stores_that_are_still_joining_count_for_a_quorum_until_they_are_silent() {
 }
 
 #[test]
-fn subjects_are_replicated_once_all_members_would_keep_them() {
-    let since = Feature::EventSubjects.since();
-    for (version, expected) in [(since - 1, &[][..]), (since, &[("s1", 1), ("s3", 3)])] {
-        let mut cluster = Cluster::from_state(TestState::at_version(version, 3), 3, 1);
-        cluster.stores.get_mut(&1).unwrap().unreachable_stores = vec![StoreId(3)];
-        cluster.run_seconds(20);
-        let events = cluster.machine.reloaded().events().after(0, 0);
-        let event = &events.iter().find(|it| it.content.kind == "partition-found").unwrap().content;
-        let mentions = event.mentions.iter();
-        let named =
-            mentions.map(|it| (&event.text[it.start as usize..it.end as usize], it.node_id));
-        assert_eq!(named.collect::<Vec<_>>(), expected);
-    }
+fn subjects_are_replicated() {
+    let mut cluster = Cluster::new(3, 1);
+    cluster.stores.get_mut(&1).unwrap().unreachable_stores = vec![StoreId(3)];
+    cluster.run_seconds(20);
+    let events = cluster.machine.reloaded().events().after(0, 0);
+    let event = &events.iter().find(|it| it.content.kind == "partition-found").unwrap().content;
+    let mentions = event.mentions.iter();
+    let named = mentions.map(|it| (&event.text[it.start as usize..it.end as usize], it.node_id));
+    assert_eq!(named.collect::<Vec<_>>(), [("s1", 1), ("s3", 3)]);
 }
 
 #[test]

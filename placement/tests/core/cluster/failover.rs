@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_placement::core::cluster::stores::StoreState;
 use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command};
-use quorate_proto::limits::ROLES_AND_RESTORE_SINCE;
+use quorate_proto::version::FLOOR_VERSION;
 use quorate_proto::{Peer, PeerId, RegionId, Role, StoreId};
 
 use super::moves::{move_replica, request};
@@ -163,25 +163,6 @@ fn a_split_in_the_middle_of_a_move_moves_both_halves() {
 }
 
 #[test]
-fn moves_are_refused_until_the_cluster_version_is_raised() {
-    let mut cluster = Cluster::new(4, 1);
-    cluster.machine = TestState::at_version(1, 4);
-    cluster.failover();
-    cluster.run_seconds(3);
-    let refused = request(&mut cluster, moves(2, 4)).unwrap_err();
-    assert!(refused.starts_with("replica changes need a newer cluster version"), "{refused}");
-    assert!(refused.contains("`quorate settings set cluster_version=2`"), "{refused}");
-    assert_eq!(cluster.machine.state.events().last(), 0);
-    cluster.set("cluster_version", "2");
-    move_replica(&mut cluster, 2, 4);
-    cluster.run_seconds(20);
-    assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
-    let downgrade = vec![("cluster_version".to_owned(), "1".to_owned())];
-    let bad = cluster.machine.state.check_settings(&downgrade).unwrap_err().to_string();
-    assert_eq!(bad, "cluster_version is 2 and cannot be lowered: data may already use that format");
-}
-
-#[test]
 fn stale_saved_routes_destroy_no_replica() {
     let mut cluster = Cluster::new(4, 1);
     cluster.saves_routes = false;
@@ -254,7 +235,7 @@ fn a_rolled_back_join_is_not_destroyed_while_it_may_still_apply() {
 }
 
 /// Returns the cluster version that is sent to stores.
-fn store_version(cluster: &Cluster) -> Option<u32> {
+fn store_version(cluster: &Cluster) -> u32 {
     cluster.leader.common_version(&cluster.machine.state, cluster.now)
 }
 
@@ -262,44 +243,19 @@ fn store_version(cluster: &Cluster) -> Option<u32> {
 fn stores_get_the_newest_version_that_all_support() {
     let mut cluster = Cluster::new(4, 2);
     cluster.report_all(true);
-    assert_eq!(store_version(&cluster), Some(CLUSTER_VERSION));
+    assert_eq!(store_version(&cluster), CLUSTER_VERSION);
     cluster.stores.get_mut(&4).unwrap().runs_old_binary = true;
     cluster.report_all(true);
-    assert_eq!(store_version(&cluster), Some(0));
+    assert_eq!(store_version(&cluster), FLOOR_VERSION);
     cluster.stores.get_mut(&4).unwrap().runs_old_binary = false;
     cluster.report_all(true);
-    assert_eq!(store_version(&cluster), Some(CLUSTER_VERSION));
+    assert_eq!(store_version(&cluster), CLUSTER_VERSION);
 }
 
 #[test]
-fn no_version_is_sent_until_all_stores_have_reported() {
-    let version = ROLES_AND_RESTORE_SINCE - 1;
-    let mut machine = TestState::at_version(version, 4);
-    machine.apply(Command::Bootstrap);
-    let mut cluster = Cluster::from_state(machine, 4, 2);
-    cluster.set("store.down_ms", "60000");
-    *cluster.stores.get_mut(&4).unwrap() =
-        ModelStore { dead: true, runs_old_binary: true, ..ModelStore::default() };
-    cluster.failover();
-    assert_eq!(store_version(&cluster), None);
-    // A joining store has no replicas, so the version is sent without waiting for its report.
-    cluster.machine.apply(Command::JoinStore(store_join_request(5)));
-    cluster.stores.get_mut(&4).unwrap().dead = false;
-    cluster.report_all(true);
-    assert_eq!(store_version(&cluster), Some(0));
-    // Once a store is declared down, the version is sent without waiting for its report.
-    cluster.stores.get_mut(&4).unwrap().dead = true;
-    cluster.failover();
-    cluster.run_seconds(59);
-    assert_eq!(store_version(&cluster), None);
-    cluster.run_seconds(2);
-    assert_eq!(store_version(&cluster), Some(version));
-}
-
-#[test]
-fn a_version_that_bars_older_binaries_is_sent_while_a_store_is_down() {
+fn the_version_is_sent_while_a_store_is_down() {
     let mut cluster = Cluster::new(4, 2);
     cluster.stores.get_mut(&4).unwrap().dead = true;
     cluster.failover();
-    assert_eq!(store_version(&cluster), Some(CLUSTER_VERSION));
+    assert_eq!(store_version(&cluster), CLUSTER_VERSION);
 }

@@ -1,11 +1,11 @@
 //! A learner stays for as long as its purpose lasts, through splits, merges and failovers.
 
 use quorate_placement::core::changes::lifecycle::{
-    KeySpan, MemberChange, MemberRecord, ReplicaRole,
+    KeySpan, LearnerPurpose, MemberChange, MemberRecord, ReplicaRole,
 };
 use quorate_placement::core::leader::MemberAction;
 use quorate_placement::core::leader::lifecycle_records::Lifecycles;
-use quorate_placement::core::replicated::command::{Command, StoreJoinRequest};
+use quorate_placement::core::replicated::command::{Command, Plan, StoreJoinRequest};
 use quorate_proto::{KeyRange, NodeId, Peer, PeerId, Region, RegionId, Role, StoreId};
 
 use super::moves::{move_replica, request};
@@ -273,12 +273,21 @@ fn regions_merge_although_their_learners_are_on_different_stores() {
 
 #[test]
 fn learners_from_before_the_upgrade_stay_until_they_are_pruned() {
-    let mut cluster = Cluster::from_state(TestState::at_version(16, 5), 5, 1);
+    let mut cluster = Cluster::new(5, 1);
     cluster.run_seconds(2);
     add_learner(&mut cluster, 4);
     request(&mut cluster, adds(5)).unwrap();
     cluster.run_with_failover(200, 100);
-    cluster.set("cluster_version", "17");
+    // Records from before cluster version 17 have neither a purpose nor a span.
+    let mut records = cluster.machine.state.lifecycles()[&FIRST].clone();
+    assert_eq!(records.len(), 2);
+    for record in &mut records {
+        record.purpose = LearnerPurpose::Unknown;
+        record.span = None;
+    }
+    let lifecycles = vec![(FIRST, records)];
+    cluster.machine.apply(Command::SavePlan(Plan { lifecycles, ..Plan::default() }));
+    cluster.failover();
     cluster.run_seconds(400);
     assert_eq!(unexplained(&cluster), [(FIRST, StoreId(4)), (FIRST, StoreId(5))]);
 

@@ -9,7 +9,6 @@ use quorate_placement::core::cluster::heat::KeyTraffic;
 use quorate_placement::core::cluster::report::OrderRefusal;
 use quorate_placement::core::replicated::command::Command;
 use quorate_placement::core::scheduling::schedulers::load_split::LoadSplitCounts;
-use quorate_proto::limits::LOAD_SPLITS_SINCE;
 use quorate_proto::wire::placement::TrafficCounts;
 use quorate_proto::{Region, RegionId, StoreId};
 
@@ -272,23 +271,4 @@ fn splits_by_load_can_be_turned_off() {
         cluster.run_seconds(MINUTE);
         assert_eq!(cluster.executed, [""; 0]);
     }
-}
-
-#[test]
-fn splits_by_load_wait_for_the_cluster_version() {
-    let mut machine = TestState::at_version(LOAD_SPLITS_SINCE - 1, 3);
-    machine.apply(Command::Bootstrap);
-    let mut cluster = Cluster::from_state(machine, 3, 1);
-    cluster.set("schedule.paused", "");
-    cluster.set_load(&["a"], 0..60, 6_000);
-    cluster.run_seconds(MINUTE);
-    assert_eq!(cluster.load_split_status(), "needs cluster_version 11");
-    assert_eq!(cluster.executed, [""; 0]);
-    let change = [("hot.split_load".to_owned(), "1".to_owned())];
-    let refused = cluster.machine.state.check_settings(&change).unwrap_err();
-    assert_eq!(refused.to_string(), "hot.split_load needs cluster_version 11");
-
-    cluster.set("cluster_version", "11");
-    cluster.run_seconds(10);
-    assert_eq!(cluster.busiest_share(), 33, "{:?}", cluster.executed);
 }

@@ -325,19 +325,6 @@ fn store_refusal_ends_the_merge_and_names_the_rule() {
 }
 
 #[test]
-fn merges_are_refused_until_the_cluster_version_is_raised() {
-    let mut cluster = Cluster::new(3, 3);
-    cluster.machine = TestState::at_version(3, 3);
-    cluster.failover();
-    cluster.run_seconds(3);
-    let refused = request_merge(&mut cluster, SECOND, Some(FIRST)).unwrap_err();
-    assert!(refused.starts_with("region merges need a newer cluster version"), "{refused}");
-    assert!(refused.contains("`quorate settings set cluster_version=4`"), "{refused}");
-    cluster.set("cluster_version", "4");
-    merge(&mut cluster);
-}
-
-#[test]
 fn invalid_merges_are_refused_with_the_violated_rule() {
     let mut cluster = Cluster::settled(4, 4);
     let sentinel = RegionId(104);

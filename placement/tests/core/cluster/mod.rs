@@ -41,14 +41,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_placement::core::changes::operators::Order;
-use quorate_placement::core::cluster::report::{
-    OrderRefusal, ReceivedReport, SavedCount, StoreStats,
-};
+use quorate_placement::core::cluster::report::{OrderRefusal, ReceivedReport, StoreStats};
 use quorate_placement::core::cluster::tree::ReportedMerge;
 use quorate_placement::core::leader::Leader;
 use quorate_placement::core::leader::oracle::CEILING_AHEAD_MS;
 use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, CommandOutcome};
 use quorate_proto::limits::SENTINEL_START;
+use quorate_proto::version::FLOOR_VERSION;
 use quorate_proto::{Peer, PeerId, Region, RegionId, Role, StoreId, Term};
 
 use crate::support::{TestState, region, report, seconds, store_join_request};
@@ -134,10 +133,10 @@ pub struct ModelStore {
     pub uses_reserve: bool,
     /// It is shutting down.
     pub stopping: bool,
-    /// It runs an older binary.
+    /// Its binary supports only the floor version.
     pub runs_old_binary: bool,
-    /// What it reports about its saved copies of disputed replicas.
-    pub saved: SavedCount,
+    /// Number of its saved copies of disputed replicas.
+    pub saved_copies: u32,
     /// Its split threshold in bytes.
     pub split_bytes: u64,
     /// The replicas that the store has destroyed.
@@ -168,8 +167,10 @@ pub struct Cluster {
     /// If false, placement's proposals fail.
     pub replicates: bool,
     /// If false, `SaveRegions` commands are dropped, so operators are replicated without their
-    /// regions' metadata, as in older versions.
+    /// regions' metadata, as in the data of early releases.
     pub saves_routes: bool,
+    /// If false, `DisputeKeys` commands are dropped, so only alerts hold disputed regions.
+    pub records_disputes: bool,
     /// Each order arrives twice.
     pub duplicates_orders: bool,
     /// Writes per second by key, which stores report as traffic.
@@ -220,6 +221,7 @@ impl Cluster {
             executed: Vec::new(),
             replicates: true,
             saves_routes: true,
+            records_disputes: true,
             duplicates_orders: false,
             writes: BTreeMap::new(),
             reports_only_changes: false,
@@ -296,6 +298,9 @@ impl Cluster {
     pub fn replicate(&mut self) {
         for command in self.leader.to_propose(&self.machine.state, self.now) {
             if !self.saves_routes && matches!(command, Command::SaveRegions(_)) {
+                continue;
+            }
+            if !self.records_disputes && matches!(command, Command::DisputeKeys(_)) {
                 continue;
             }
             match self.replicates {
@@ -406,15 +411,19 @@ impl Cluster {
             stopping: self.stores[&store].stopping,
             pauses: self.stores[&store].pauses,
             saturated: self.stores[&store].saturated,
-            saved: self.stores[&store].saved,
+            saved_copies: self.stores[&store].saved_copies,
             split_bytes: self.stores[&store].split_bytes,
-            known_version: if self.stores[&store].runs_old_binary { 0 } else { CLUSTER_VERSION },
+            known_version: if self.stores[&store].runs_old_binary {
+                FLOOR_VERSION
+            } else {
+                CLUSTER_VERSION
+            },
             ..StoreStats::default()
         };
         ReceivedReport {
             stats,
             sequence,
-            acked: if self.stores[&store].runs_old_binary { None } else { Some(sequence - 1) },
+            acked: sequence - 1,
             refusals,
             unreachable: self.stores[&store].unreachable_stores.clone(),
             incarnation: 1 + self.stores[&store].restarts,

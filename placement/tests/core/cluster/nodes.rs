@@ -500,15 +500,6 @@ fn a_converted_nodes_former_member_is_no_possible_voter_once_that_node_leaves() 
 }
 
 #[test]
-fn an_older_cluster_version_records_no_nodes() {
-    let Cluster { mut leader, machine, now, .. } =
-        Cluster::from_state(TestState::at_version(13, 3), 3, 1);
-    let report = NodeReport { store_id: 1, address: address(1), has_member: true };
-    let progress = Nodes::founded().progress();
-    assert_eq!(leader.handle_node_report(&machine.state, &progress, &report, now), None);
-}
-
-#[test]
 fn three_well_spread_seats_remain_after_random_changes_and_failovers() {
     for seed in 0..4 {
         let mut rng = SmallRng::seed_from_u64(seed);

@@ -5,7 +5,6 @@ use quorate_placement::core::changes::operators::{EndedOperator, MAX_ENDED, Oper
 use quorate_placement::core::replicated::command::Command;
 use quorate_placement::core::replicated::operator_history::EndedOperators;
 use quorate_proto::StoreId;
-use quorate_proto::version::Feature;
 
 use super::moves::move_replica;
 use super::{Cluster, FIRST};
@@ -167,26 +166,4 @@ fn backoff_survives_a_failover() {
     );
     cluster.run_seconds(120);
     assert_eq!(backoff(&cluster).map(|(times, _)| times), Some(5));
-}
-
-#[test]
-fn outcomes_are_not_replicated_until_the_cluster_version_is_raised() {
-    let mut cluster = Cluster::new(4, 1);
-    cluster.machine = TestState::at_version(Feature::OperatorOutcomes.since() - 1, 4);
-    cluster.failover();
-    cluster.run_seconds(2);
-    let first = move_replica(&mut cluster, 2, 4);
-    cluster.run_seconds(20);
-    assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
-    assert_eq!(operator_ids(cluster.machine.state.ended_operators()), [0; 0]);
-    cluster.set("cluster_version", &Feature::OperatorOutcomes.since().to_string());
-    // The outcomes from before the upgrade are replicated with the next log entry.
-    let second = move_replica(&mut cluster, 4, 2);
-    cluster.run_seconds(20);
-    let known = operator_ids(cluster.machine.state.ended_operators());
-    assert!(known.contains(&first) && known.contains(&second), "{known:?}");
-    assert_eq!(
-        cluster.machine.reloaded().ended_operators(),
-        cluster.machine.state.ended_operators()
-    );
 }

@@ -2,7 +2,6 @@
 
 use quorate_placement::core::cluster::stores::StoreState;
 use quorate_placement::core::replicated::command::CommandOutcome;
-use quorate_proto::version::Feature;
 use quorate_proto::{RegionId, StoreId};
 
 use super::moves::move_replica;
@@ -112,18 +111,4 @@ fn refusals_suggest_a_remedy() {
     let refusal = replace(&mut cluster, 3, 5).unwrap_err();
     assert!(refusal.starts_with("s5 is not up"), "{refusal}");
     assert_eq!(state(&cluster, 3), StoreState::Suspect, "a refusal must not change the state");
-}
-
-#[test]
-fn naming_a_replacement_needs_a_newer_cluster_version() {
-    let mut cluster = Cluster::settled(6, 6);
-    cluster.machine =
-        crate::support::TestState::at_version(Feature::OperatorOutcomes.since() - 1, 6);
-    cluster.set("schedule.paused", "balance-leader,balance-region,hot-region");
-    cluster.failover();
-    kill_store(&mut cluster, 3);
-    let refusal = replace(&mut cluster, 3, 5).unwrap_err();
-    assert!(refusal.contains("until then `quorate store remove --dead`"), "{refusal}");
-    cluster.set("cluster_version", &Feature::OperatorOutcomes.since().to_string());
-    assert_eq!(replace(&mut cluster, 3, 5), Ok((7, Vec::new())));
 }

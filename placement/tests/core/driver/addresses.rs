@@ -6,7 +6,6 @@ use quorate_placement::core::driver::{
     DriverEffect, DriverEvent, MemberResponse, MembershipStatus, RefusalKind,
 };
 use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, StoreJoinRequest};
-use quorate_proto::version::Feature;
 use quorate_proto::wire::peer::Whereabouts;
 use quorate_proto::wire::placement::JoinPlacementRequest;
 use quorate_proto::{LogIndex, NodeId, PeerId, Role, StoreId, Term};
@@ -59,14 +58,12 @@ fn moving(from: &str, to: &str) -> JoinPlacementRequest {
 
 #[test]
 fn only_a_member_without_a_leader_confirms_a_new_address() {
-    for (version, leader, from, expected) in [
-        (Feature::AnyMove.since(), None, "m2:1", "new:1"),
-        (Feature::AnyMove.since(), Some(PeerId(3)), "m2:1", "m2:1"),
-        (Feature::AnyMove.since(), None, "left-behind:1", "m2:1"),
-        (Feature::AnyMove.since() - 1, None, "m2:1", "m2:1"),
+    for (leader, from, expected) in [
+        (None, "m2:1", "new:1"),
+        (Some(PeerId(3)), "m2:1", "m2:1"),
+        (None, "left-behind:1", "m2:1"),
     ] {
-        let mut node = TestMember::of_version(version, MembershipStatus::NoCheckNeeded, 0);
-        node.elect(6);
+        let mut node = TestMember::leader(6);
         node.view.set_leader(Term(7), leader);
         let confirmed = node.request(moving(from, "new:1")).unwrap_err().recorded_address;
         assert_eq!(confirmed.as_deref(), Some(expected));

@@ -5,7 +5,7 @@ use quorate_placement::core::driver::requests::tso::Timestamps;
 use quorate_placement::core::health::clocks::{CLOCK_WRONG, TIME_AHEAD};
 use quorate_proto::StoreId;
 
-use super::TestClock::{Ahead, Down, OlderRelease};
+use super::TestClock::{Ahead, Down};
 use super::*;
 
 const HOUR: i64 = 3_600_000;
@@ -83,11 +83,7 @@ fn time_keeps_its_rate_through_an_election_with_one_clock_wrong_and_one_missing(
 
 #[test]
 fn a_start_without_agreement_resumes_at_the_ceiling_and_catches_up_later() {
-    for clocks in [
-        [RIGHT, Ahead(-MONTH), Down],
-        [Ahead(MONTH), Down, Down],
-        [Ahead(MONTH), OlderRelease, OlderRelease],
-    ] {
+    for clocks in [[RIGHT, Ahead(-MONTH), Down], [Ahead(MONTH), Down, Down]] {
         let mut node = start(TestMember::leader(6).state, HOUR, clocks);
         node.advance(240_000);
         assert!((0..=3_000).contains(&(lead(&mut node) + HOUR)), "{clocks:?}");
@@ -98,14 +94,6 @@ fn a_start_without_agreement_resumes_at_the_ceiling_and_catches_up_later() {
         let event_ms = node.driver.leader_state().unwrap().time_ms(node.clock.now);
         assert_eq!(event_ms, node.clock.wall_ms);
     }
-}
-
-#[test]
-fn a_cluster_bootstraps_with_members_of_an_older_release() {
-    let mut node = start(ClusterState::default(), 0, [RIGHT, OlderRelease, OlderRelease]);
-    node.advance(1_000);
-    assert_eq!(lead(&mut node), 0);
-    assert!(conditions(&mut node).is_empty());
 }
 
 #[test]

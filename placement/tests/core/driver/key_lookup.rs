@@ -13,8 +13,7 @@ use quorate_proto::wire::{metapb, pdpb, placement as wire};
 use super::TestMember;
 use crate::support::store_join_request;
 
-/// Returns the key encoding of a new connection to a cluster without route tags (bits in a region
-/// id that record which key encoding placement guessed, for the store to check).
+/// Returns the key encoding of a new connection.
 fn new_connection() -> KeyEncoding {
     KeyEncoding::Guessed(EncodingHints::default())
 }
@@ -77,8 +76,13 @@ fn scan(start: &[u8], end: &[u8], limit: i32) -> pdpb::ScanRegionsRequest {
 
 fn ranges(found: FoundRegions) -> Vec<(u64, Vec<u8>, Vec<u8>)> {
     let regions = pdpb::ScanRegionsResponse::from(found).region_metas;
-    let range = |it: metapb::Region| (it.id, it.start_key.to_vec(), it.end_key.to_vec());
+    let range = |it: metapb::Region| (untagged(it.id), it.start_key.to_vec(), it.end_key.to_vec());
     regions.into_iter().map(range).collect()
+}
+
+/// Returns a region's id without its route tag.
+fn untagged(id: u64) -> u64 {
+    RouteTag::detach(id).0.0
 }
 
 /// Returns raw and memcomparable boundaries, two of them with no transactional key in between.
@@ -107,19 +111,19 @@ fn transactional_clients_decode_every_boundary_and_miss_no_key() {
         });
         let (id, start, end) = found.unwrap();
         assert_eq!(
-            (region.id, &region.start_key[..], &region.end_key[..]),
+            (untagged(region.id), &region.start_key[..], &region.end_key[..]),
             (*id, &start[..], &end[..])
         );
         let exact = mixed_boundaries().iter().filter(|boundary| **boundary <= key).count() as u64;
-        assert_eq!(region.id, 100 + exact, "raw clients find the same region");
+        assert_eq!(untagged(region.id), 100 + exact, "raw clients find the same region");
     }
     let before = look_up(&mut node, Previous(get_region(&encode(b"cc"))), txn).region.unwrap();
-    assert_eq!((before.id, decode(&before.end_key).unwrap()), (103, b"c".to_vec()));
+    assert_eq!((untagged(before.id), decode(&before.end_key).unwrap()), (103, b"c".to_vec()));
     let none = look_up(&mut node, Previous(get_region(&encode(b""))), txn);
     assert_eq!((none.header.unwrap().error, none.region), (None, None));
     // Newer clients use the empty key for the start of the key space.
     let first = look_up(&mut node, get_region(b""), memcomparable()).region.unwrap();
-    assert_eq!(first.id, 101);
+    assert_eq!(untagged(first.id), 101);
     // The limit counts only visible regions, and the scan stops at the end of the range.
     let limited = ranges(look_up(&mut node, scan(&encode(b"b"), &encode(b"d"), 2), txn));
     assert_eq!(limited.iter().map(|(id, ..)| *id).collect::<Vec<_>>(), [103, 105]);
@@ -136,7 +140,8 @@ fn transactional_clients_decode_every_boundary_and_miss_no_key() {
     };
     let found = pdpb::BatchScanRegionsResponse::from(look_up(&mut node, batch, txn));
     assert_eq!(found.header.unwrap().error, None);
-    let ids: Vec<u64> = found.regions.into_iter().map(|it| it.region.unwrap().id).collect();
+    let ids: Vec<u64> =
+        found.regions.into_iter().map(|it| untagged(it.region.unwrap().id)).collect();
     assert_eq!(ids, [102, 105, 106]);
 }
 
@@ -174,8 +179,7 @@ fn a_route_is_tagged_if_a_wrong_guess_of_the_key_encoding_could_go_unnoticed() {
     let encoding_with_suffix = [encode(b"e"), b"x".to_vec()].concat();
     let mut node =
         with_boundaries(&[b"a".to_vec(), encode(b"b"), encode(b"c"), encoding_with_suffix]);
-    let new =
-        EncodingHints { connection: 5, supports_route_tags: true, ..EncodingHints::default() };
+    let new = EncodingHints { connection: 5, ..EncodingHints::default() };
     let (raw, mixed) = (
         EncodingHints { raw: true, ..new },
         EncodingHints { raw: true, decodes_boundaries: true, ..new },
@@ -189,7 +193,6 @@ fn a_route_is_tagged_if_a_wrong_guess_of_the_key_encoding_could_go_unnoticed() {
         (raw, encode(b"a"), 101, None),
         (raw, encode(b"c"), 103, Some(RouteTag::Exact)),
         (raw, b"d".to_vec(), 103, None),
-        (EncodingHints { supports_route_tags: false, ..new }, encode(b"a"), 101, None),
     ] {
         let found =
             look_up(&mut node, get_region(&key), KeyEncoding::Guessed(hints)).region.unwrap();
@@ -201,10 +204,6 @@ fn a_route_is_tagged_if_a_wrong_guess_of_the_key_encoding_could_go_unnoticed() {
             assert_eq!(again.region, Some(found));
         }
     }
-    // Without tags no store detects a wrong guess, so a connection with a raw client gets exact
-    // region boundaries.
-    let old = KeyEncoding::Guessed(EncodingHints { supports_route_tags: false, ..mixed });
-    assert_eq!(look_up(&mut node, get_region(&encode(b"a")), old).region.unwrap().start_key, "a");
 }
 
 #[test]

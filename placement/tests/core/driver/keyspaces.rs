@@ -19,17 +19,9 @@ fn load(node: &mut TestMember, name: &str) -> Result<u32, String> {
 }
 
 #[test]
-fn keyspaces_wait_for_the_upgrade() {
-    let mut node = TestMember::of_version(10, MembershipStatus::NoCheckNeeded, 0);
-    node.elect(6);
-    let refusal = node.change(change("shop", 1, State::Enabled)).unwrap_err();
-    assert!(refusal.message.contains("`quorate settings set cluster_version=11`"), "{refusal}");
-    assert_eq!(load(&mut node, "DEFAULT"), Ok(0));
-}
-
-#[test]
 fn only_enabled_keyspaces_are_loaded() {
     let node = &mut TestMember::leader(6);
+    assert_eq!(load(node, "DEFAULT"), Ok(0));
     for (name, id) in [("a", 1), ("b", 2), ("c", 3), ("d", 4)] {
         node.change(change(name, id, State::Enabled)).unwrap();
     }

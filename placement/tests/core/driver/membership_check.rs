@@ -38,12 +38,16 @@ fn no_response() -> MemberResponse {
     MemberResponse::NoResponse("unreachable".to_owned())
 }
 
-/// Returns the response of a follower that knows the requester at `address`.
-fn follower_reply(address: &str, known_group: Option<KnownGroup>) -> MemberResponse {
-    let recorded_address = Some(address.to_owned());
+/// A voter's view of the group before any membership change.
+const FIRST_GROUP: KnownGroup =
+    KnownGroup { version: 0, is_voter: true, required_confirmations: 1 };
+
+/// Returns the response of the follower `id`, which knows the requester at `address`.
+fn follower_reply(id: u64, address: &str, known_group: KnownGroup) -> MemberResponse {
     MemberResponse::Refused(PlacementRefusal {
-        recorded_address,
-        known_group,
+        recorded_address: Some(address.to_owned()),
+        known_group: Some(known_group),
+        responder: Some(NodeId(id)),
         ..PlacementRefusal::new(RefusalKind::Unavailable, "no leader")
     })
 }
@@ -102,12 +106,12 @@ fn without_a_leader_a_majority_must_confirm_the_address() {
     let mut node = TestMember::new(MembershipStatus::Unchecked, 5);
     // One member is down, and the other has a different address: the requester may have moved.
     respond(&mut node, no_response());
-    respond(&mut node, follower_reply("m9:1", None));
+    respond(&mut node, follower_reply(3, "m9:1", FIRST_GROUP));
     node.advance(100);
     assert_eq!(confirmation(&mut node), None);
     // In the next round, the other member has caught up.
     respond(&mut node, no_response());
-    respond(&mut node, follower_reply("m1:1", None));
+    respond(&mut node, follower_reply(3, "m1:1", FIRST_GROUP));
     assert_eq!(confirmation(&mut node), Some(MembershipStatus::ConfirmedByVoters));
 
     // The check continues until a leader confirms it: a removed member would never learn of a
@@ -129,9 +133,7 @@ fn a_voter_that_responds_at_two_addresses_confirms_once() {
     initialize(&mut node, (1..=5).map(member).collect());
     for (responders, is_confirmed) in [([2, 2, 2, 2], false), ([2, 2, 2, 3], true)] {
         for id in responders {
-            let MemberResponse::Refused(reply) = follower_reply("m1:1", None) else { panic!() };
-            let responder = Some(NodeId(id));
-            respond(&mut node, MemberResponse::Refused(PlacementRefusal { responder, ..reply }));
+            respond(&mut node, follower_reply(id, "m1:1", FIRST_GROUP));
         }
         assert_eq!(confirmation(&mut node).is_some(), is_confirmed, "{responders:?}");
     }
@@ -162,7 +164,7 @@ fn a_member_of_another_cluster_is_ignored() {
         node.deliver(DriverEvent::MemberResponse(number, no_response()));
         assert_eq!(confirmation(&mut node), None);
         let (number, _) = ask_foreign(&mut node);
-        node.deliver(DriverEvent::MemberResponse(number, follower_reply("m1:1", None)));
+        node.deliver(DriverEvent::MemberResponse(number, follower_reply(3, "m1:1", FIRST_GROUP)));
         assert_eq!(confirmation(&mut node), Some(MembershipStatus::ConfirmedByVoters));
     }
 }
@@ -175,7 +177,7 @@ fn a_member_with_an_unapplied_promotion_is_confirmed_by_the_voters() {
     respond(&mut node, no_response());
     node.advance(100);
     assert_eq!(confirmation(&mut node), None);
-    respond(&mut node, follower_reply("m1:1", None));
+    respond(&mut node, follower_reply(2, "m1:1", FIRST_GROUP));
     assert_eq!(confirmation(&mut node), Some(MembershipStatus::ConfirmedByVoters));
 }
 
@@ -191,7 +193,7 @@ fn a_member_promoted_while_down_needs_the_current_voters() {
         (KnownGroup { version: 4, is_voter: true, required_confirmations: 1 }, true),
     ] {
         respond(&mut node, no_response());
-        respond(&mut node, follower_reply("m1:1", Some(group)));
+        respond(&mut node, follower_reply(3, "m1:1", group));
         assert_eq!(
             confirmation(&mut node),
             is_confirmed.then_some(MembershipStatus::ConfirmedByVoters),
@@ -213,13 +215,7 @@ fn a_voter_can_confirm_a_member_before_applying_its_own_promotion() {
     // One of the other two members is permanently gone, so the remaining one needs this member's
     // vote for an election.
     respond(&mut node, no_response());
-    respond(
-        &mut node,
-        follower_reply(
-            "m1:1",
-            Some(KnownGroup { version: 0, is_voter: false, required_confirmations: 1 }),
-        ),
-    );
+    respond(&mut node, follower_reply(3, "m1:1", KnownGroup { is_voter: false, ..FIRST_GROUP }));
     assert_eq!(confirmation(&mut node), Some(MembershipStatus::ConfirmedByVoters));
 }
 

@@ -52,7 +52,6 @@ enum TestClock {
     /// Ahead of the true time by this many milliseconds.
     Ahead(i64),
     Down,
-    OlderRelease,
 }
 
 /// Member 1 of a group of three. Its proposals are applied at once, unless its log is stalled.
@@ -139,8 +138,7 @@ impl TestMember {
 
     fn respond_with_clock(&mut self, round: quorate_consensus::time::Instant, member: NodeId) {
         let wall_ms = match self.wall_clocks.get(member.0 as usize - 1) {
-            Some(TestClock::Ahead(ms)) => Some(self.clock.wall_ms.saturating_add_signed(*ms)),
-            Some(TestClock::OlderRelease) => None,
+            Some(TestClock::Ahead(ms)) => self.clock.wall_ms.saturating_add_signed(*ms),
             Some(TestClock::Down) | None => return,
         };
         self.deliver(DriverEvent::ClockRead(MemberClock { round, member, wall_ms }));

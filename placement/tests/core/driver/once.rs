@@ -198,15 +198,6 @@ fn receipts_are_bounded_and_stored_and_a_change_older_than_all_is_not_executed()
 }
 
 #[test]
-fn an_older_cluster_version_gets_only_commands_that_it_knows() {
-    let node = &mut TestMember::of_version(12, MembershipStatus::NoCheckNeeded, 0);
-    node.elect(6);
-    assert_eq!(node.request(wire::BeginChangeRequest {}).unwrap().last_receipt, None);
-    let command = proposal(node, attempt(1, pause("hot-region", true)));
-    assert!(matches!(command, Command::ChangeSettings(_)), "{command:?}");
-}
-
-#[test]
 fn a_setting_may_be_repeated_any_number_of_times() {
     let node = &mut TestMember::leader(6);
     let mut settings = vec![("replicas", "1"); 500];

@@ -7,7 +7,6 @@ use quorate_placement::core::cluster::safe_points::{
 use quorate_placement::core::driver::MembershipStatus;
 use quorate_placement::core::driver::requests::gc_holds::OwnedHold;
 use quorate_proto::Tso;
-use quorate_proto::version::Feature;
 use quorate_proto::wire::pdpb;
 use quorate_proto::wire::placement::{ListGcHoldsRequest, RemoveGcHoldRequest};
 
@@ -121,28 +120,8 @@ fn services_hold_safe_points_back_until_they_expire() {
     node.request(service("s7", at(6_000), 60)).unwrap();
 }
 
-#[test]
-fn an_older_cluster_version_keeps_a_single_safe_point() {
-    let mut node = TestMember::of_version(5, MembershipStatus::NoCheckNeeded, 0);
-    node.elect(6);
-    node.advance(10_000);
-    assert_eq!(node.state.safe_points().txn, Tso::ZERO);
-    let future = pdpb::UpdateGcSafePointRequest { header: None, safe_point: u64::MAX };
-    assert!(refusal(node.request(future).unwrap().header).contains("ahead of placement's clock"));
-    let update = pdpb::UpdateGcSafePointRequest { header: None, safe_point: at(1_000) };
-    assert_eq!(node.request(update).unwrap().new_safe_point, at(1_000));
-    let state = node.request(pdpb::GetGcStateRequest::default()).unwrap().gc_state.unwrap();
-    assert_eq!((state.txn_safe_point, state.gc_safe_point), (at(1_000), at(1_000)));
-    let refused = node.request(service("backup", at(2_000), 5)).unwrap();
-    assert!(refusal(refused.header).contains("cluster_version=7"));
-    assert!(
-        refusal(node.request(advance_txn(at(2_000))).unwrap().header).contains("cluster_version=7")
-    );
-}
-
-fn leader_of_version(version: u32) -> TestMember {
-    let mut node = TestMember::of_version(version, MembershipStatus::NoCheckNeeded, 0);
-    node.elect(6);
+fn leader_after_ten_seconds() -> TestMember {
+    let mut node = TestMember::leader(6);
     node.advance(10_000);
     node
 }
@@ -153,7 +132,7 @@ fn owned(name: impl ToString, owner: impl ToString) -> OwnedHold {
 
 #[test]
 fn clients_get_a_share_of_the_holds_and_leave_room_for_administrators() {
-    let mut node = leader_of_version(Feature::HoldOwners.since());
+    let mut node = leader_after_ten_seconds();
     for number in 0..MAX_OWNED_HOLDS {
         node.request(owned(number, number / MAX_HOLDS_PER_OWNER)).unwrap();
     }
@@ -178,7 +157,7 @@ fn clients_get_a_share_of_the_holds_and_leave_room_for_administrators() {
 
 #[test]
 fn a_refused_hold_changes_nothing() {
-    let mut node = leader_of_version(Feature::HoldOwners.since());
+    let mut node = leader_after_ten_seconds();
     for number in 0..MAX_HOLDS_PER_OWNER {
         node.request(owned(number, "shop")).unwrap();
     }
@@ -187,11 +166,4 @@ fn a_refused_hold_changes_nothing() {
     let stored = node.state.service_safe_points().clone();
     node.request(owned("new", "shop")).unwrap_err();
     assert_eq!(*node.state.service_safe_points(), stored);
-}
-
-#[test]
-fn an_older_cluster_version_records_no_owner() {
-    let mut node = leader_of_version(Feature::HoldOwners.since() - 1);
-    node.request(owned("backup", "shop")).unwrap();
-    assert_eq!(node.state.service_safe_points().0["backup"].owner, None);
 }

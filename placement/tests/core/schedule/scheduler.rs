@@ -74,12 +74,11 @@ fn leaders_are_not_transferred_for_moves_that_cannot_start() {
     model.fill(&even(40, MIB));
     model.observe(STEP);
     let mut view = model.view();
-    view.may_move = false;
+    std::sync::Arc::make_mut(&mut view.policy).are_rules_lost = true;
     assert_eq!(model.schedulers.plan(&view, 100, model.now), []);
     let status = model.schedulers.list().iter().find(|status| status.name == "balance-region");
     let text = &status.unwrap().last_summary;
-    assert!(text.contains("replica changes need a newer cluster version"), "{text}");
-    assert!(text.contains("`quorate settings set cluster_version=2`"), "{text}");
+    assert!(text.contains("waiting until the lost placement rules are set again"), "{text}");
 }
 
 #[test]

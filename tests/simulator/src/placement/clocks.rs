@@ -59,7 +59,7 @@ impl MemberRole {
         host: &mut Host<'_>,
     ) {
         self.check_time(host);
-        let wall_ms = Some(self.read_clocks(host).wall_ms);
+        let wall_ms = self.read_clocks(host).wall_ms;
         match message {
             ClockMessage::Request(round) => {
                 let clock = MemberClock { round, member: host.node, wall_ms };

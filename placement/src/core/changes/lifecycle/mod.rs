@@ -360,7 +360,7 @@ impl MemberRecord {
     /// changed reason alone is not worth a log entry.
     pub fn is_same(&self, other: &MemberRecord) -> bool {
         let durable = |record: &MemberRecord| {
-            // `was_ready_ms` changes only with the state, and older cluster versions omit it.
+            // `was_ready_ms` changes only with the state.
             let MemberRecord {
                 was_ready_ms: _,
                 reason: _,

@@ -1,7 +1,6 @@
 //! Errors from starting or cancelling an operator (a scheduling task, as in PD).
 
-use quorate_proto::version::Feature;
-use quorate_proto::{NodeId, RegionId, StoreId, reason};
+use quorate_proto::{NodeId, RegionId, StoreId};
 use thiserror::Error;
 
 use super::{MAX_OPERATORS, Operator};
@@ -32,15 +31,6 @@ pub enum OperatorError {
     Rule(#[from] MemberChangeError),
     #[error(transparent)]
     Merge(#[from] MergeError),
-    #[error("{}", reason::version_too_low("region merges need", Feature::Merges))]
-    MergesUnsupported,
-    #[error("{}", reason::version_too_low("replica changes need", Feature::Plans))]
-    ReplicaChangesUnsupported,
-    #[error(
-        "{}",
-        reason::version_too_low("placement membership changes need", Feature::MemberChanges)
-    )]
-    MemberChangesUnsupported,
     #[error(
         "no voter of placement would be left: add a member and have it replace the \
          last one, or add two members"

@@ -97,7 +97,7 @@ fn last_report(store: StoreId, contact: &StoreContact, leader_count: u32) -> wir
         operations: contact.stats.operations,
         stopping: contact.stats.stopping,
         sequence: contact.sequence,
-        answered: contact.acked.map_or(0, |acked| acked + 1),
+        answered: contact.acked + 1,
         ..wire::StoreReport::default()
     }
 }
@@ -145,11 +145,7 @@ impl AdminChange for wire::SetSchedulerRequest {
     fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
         check_scheduler(ctx, &self.name)?;
         let pause = PauseScheduler { name: self.name.clone(), paused: self.paused };
-        let command = match ctx.state.supports_receipts() {
-            true => Command::PauseScheduler(pause),
-            false => ctx.state.pause_as_setting(&pause),
-        };
-        Ok((command.into(), wire::SetSchedulerResponse {}))
+        Ok((Command::PauseScheduler(pause).into(), wire::SetSchedulerResponse {}))
     }
 
     fn complete(&mut self, response: Self::Memo, _: &mut LeaderContext<'_>) -> ChangeResult<Self> {

@@ -1,8 +1,7 @@
 //! Handles reports of host problems (such as a full disk) from stores and placement members, and of
-//! disk latency, saved copies and consistency checks from stores.
+//! disk latency and consistency checks from stores.
 
 use quorate_proto::limits::MAX_KEY_BYTES;
-use quorate_proto::version::Feature;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::wire::placement_state::DisputeKeys;
 use quorate_proto::{KeyRange, NodeId, StoreId};
@@ -11,7 +10,6 @@ use super::RequestResult;
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
-use crate::core::health::saved_copies::CopyAnswer;
 use crate::core::replicated::command::Command;
 
 impl LeaderRequest for wire::ConditionReport {
@@ -53,15 +51,6 @@ impl LeaderRequest for wire::DiskLatencyReport {
     }
 }
 
-impl LeaderRequest for CopyAnswer {
-    type Response = ();
-
-    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
-        ctx.leader.record_copy_answer(*self);
-        Ok(RequestStep::Response(()))
-    }
-}
-
 impl LeaderRequest for wire::CheckFinding {
     type Response = wire::CheckFindingResponse;
 
@@ -80,12 +69,6 @@ impl LeaderRequest for wire::CheckFinding {
             ctx.leader.close_alerts(&keys, now);
         }
         Ok(match self.is_disputed {
-            Some(is_disputed) if !ctx.state.allows(Feature::DisputedKeys) => {
-                if is_disputed {
-                    ctx.leader.raise_alerts(&keys, now);
-                }
-                RequestStep::Response(wire::CheckFindingResponse { is_disputed })
-            }
             Some(is_disputed) if is_disputed || was_disputed => {
                 let change = DisputeKeys { start_key: keys.start, end_key: keys.end, is_disputed };
                 RequestStep::ProposeThenRespond(

@@ -1,6 +1,5 @@
 //! Requests for GC holds (service safe points) beyond PD's: owners, listing and removal.
 
-use quorate_proto::version::Feature;
 use quorate_proto::wire::{pdpb, placement as wire};
 
 use super::RequestResult;
@@ -25,7 +24,6 @@ impl LeaderRequest for OwnedHold {
         let mut step = self.request.evaluate(ctx)?;
         if let RequestStep::Propose(Command::ChangeSafePoints(change)) = &mut step
             && let Some((_, hold)) = &mut change.service
-            && ctx.state.allows(Feature::HoldOwners)
         {
             hold.owner.clone_from(&self.owner);
         }

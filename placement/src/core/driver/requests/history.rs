@@ -46,13 +46,11 @@ impl LeaderRequest for ForkRequest {
         }
         let now_ms = ctx.clock_ms();
         let mut era = ctx.local.new_era(now_ms, now_ms);
-        match self.is_member {
-            true => era.min_epoch_version = ctx.leader.on_member_copy_accepted(ctx.state),
-            false => era.is_fork = true,
+        if self.is_member {
+            era.min_epoch_version = ctx.leader.version_above_lost_history();
+        } else {
+            era.is_fork = true;
         }
-        Ok(match ctx.state.has_eras() {
-            true => RequestStep::ProposeThenRespond(Command::BeginEra(era), ForkResponse {}),
-            false => RequestStep::Response(ForkResponse {}),
-        })
+        Ok(RequestStep::ProposeThenRespond(Command::BeginEra(era), ForkResponse {}))
     }
 }

@@ -42,8 +42,6 @@ pub struct EncodingHints {
     pub decodes_boundaries: bool,
     /// The number by which stores refer to the connection; 0 if it has none.
     pub connection: u32,
-    /// All stores understand route tags.
-    pub supports_route_tags: bool,
 }
 
 impl EncodingHints {
@@ -51,9 +49,8 @@ impl EncodingHints {
     ///
     /// If both kinds of client share a connection, rounding is preferred: a raw client recovers
     /// when the store rejects the route's tag, but a decoding client fails on an exact boundary.
-    /// Without tag support the store cannot reject the route, so exact boundaries are used.
     pub fn needs_rounding(self) -> bool {
-        (self.decodes_boundaries && self.supports_route_tags) || (self.memcomparable && !self.raw)
+        self.decodes_boundaries || (self.memcomparable && !self.raw)
     }
 }
 
@@ -94,9 +91,7 @@ impl KeyEncoding {
         let Some(tag) = tag else { return Some(Arc::clone(info)) };
         let mut adapted = RegionStatus::clone(info);
         adapted.region.range = range;
-        if hints.supports_route_tags {
-            adapted.region.id = tag.attach(info.region.id)?;
-        }
+        adapted.region.id = tag.attach(info.region.id)?;
         Some(adapted.into())
     }
 }

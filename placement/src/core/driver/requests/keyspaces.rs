@@ -1,8 +1,6 @@
 //! Keyspaces: clients of API V2 look them up, and administrators list and change them.
 
 use quorate_proto::keyspace::MAX_NAME_BYTES;
-use quorate_proto::reason;
-use quorate_proto::version::Feature;
 use quorate_proto::wire::keyspacepb::{self, KeyspaceMeta, KeyspaceState};
 use quorate_proto::wire::pdpb;
 use quorate_proto::wire::placement::keyspace_entry::State;
@@ -73,9 +71,6 @@ impl AdminChange for KeyspaceChange {
 
     fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
         let refusal = |reason| PlacementRefusal::new(RefusalKind::FailedPrecondition, reason);
-        if !ctx.state.allows(Feature::Keyspaces) {
-            return Err(refusal(reason::version_too_low("keyspaces need", Feature::Keyspaces)));
-        }
         // Keeps invalid changes out of the log. Applying the command checks again.
         ctx.state.keyspaces().validate_change(self).map_err(refusal)?;
         // The rule would miss the keys of a new keyspace with this name, which has another id.

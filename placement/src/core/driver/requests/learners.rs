@@ -1,8 +1,7 @@
 //! The request to remove the learners whose purpose is unknown.
 
-use quorate_proto::version::Feature;
+use quorate_proto::StoreId;
 use quorate_proto::wire::placement as wire;
-use quorate_proto::{StoreId, reason};
 
 use super::REPLICATION_POLL;
 use super::once::{AdminChange, BeginResult, ChangeEffect, ChangeResult};
@@ -14,10 +13,6 @@ impl AdminChange for wire::PruneLearnersRequest {
     const RECORDS_COMPLETION: bool = true;
 
     fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
-        if !ctx.state.allows(Feature::LearnerPurposes) {
-            let message = reason::version_too_low("pruning needs", Feature::LearnerPurposes);
-            return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
-        }
         let store = selected_store(self.store_id);
         if let Some(store) = store.filter(|store| !ctx.state.stores().contains_key(store)) {
             let message = format!("{store} is not known to this cluster");

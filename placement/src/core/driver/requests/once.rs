@@ -5,8 +5,7 @@
 //! Every attempt, on this leader or a later one, responds from that receipt. A refusal gets a
 //! receipt too, so that a delayed attempt cannot take effect after the caller was told "not done".
 //!
-//! A change without an id (from an older client, or in an older cluster version) runs the same
-//! steps, but its receipt lives only as long as its call.
+//! A change without an id runs the same steps, but its receipt lives only as long as its call.
 
 use std::time::Duration;
 
@@ -227,7 +226,6 @@ impl<C: AdminChange> LeaderRequest for Once<C> {
     type Response = C::Response;
 
     fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
-        self.id = self.id.filter(|_| ctx.state.supports_receipts());
         match self.id {
             Some(id) => self.with_id(id, ctx),
             None => self.without_id(ctx),
@@ -246,8 +244,7 @@ impl LeaderRequest for BeginChangeRequest {
     type Response = BeginChangeResponse;
 
     fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
-        let last_receipt =
-            ctx.state.supports_receipts().then(|| ctx.state.receipts().last_number());
+        let last_receipt = Some(ctx.state.receipts().last_number());
         Ok(RequestStep::Response(BeginChangeResponse { last_receipt }))
     }
 }

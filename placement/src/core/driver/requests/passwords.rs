@@ -1,8 +1,6 @@
 //! Requests that list and change passwords.
 
 use bytes::Bytes;
-use quorate_proto::reason;
-use quorate_proto::version::Feature;
 use quorate_proto::wire::access::{Password, PasswordChange, PasswordList, PasswordsRequest};
 
 use super::RequestResult;
@@ -47,9 +45,6 @@ impl AdminChange for PasswordChange {
 
     fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
         let refusal = |reason| PlacementRefusal::new(RefusalKind::FailedPrecondition, reason);
-        if !ctx.state.allows(Feature::Passwords) {
-            return Err(refusal(reason::version_too_low("passwords need", Feature::Passwords)));
-        }
         let password =
             Password { set_ms: ctx.clock_ms(), ..self.password.clone().unwrap_or_default() };
         // Applying the command checks again.

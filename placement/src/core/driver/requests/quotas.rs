@@ -1,10 +1,9 @@
 //! Requests that list and change quotas.
 
-use quorate_proto::version::Feature;
 use quorate_proto::wire::placement::{
     ListQuotasRequest, ListQuotasResponse, Quota, QuotaChange, QuotaUpdate,
 };
-use quorate_proto::{phrase, quota, reason};
+use quorate_proto::{phrase, quota};
 
 use super::audit::AdminAction;
 use super::once::{AdminChange, BeginResult, ChangeResult};
@@ -29,9 +28,6 @@ impl AdminChange for QuotaChange {
 
     fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
         let refusal = |reason| PlacementRefusal::new(RefusalKind::FailedPrecondition, reason);
-        if !ctx.state.allows(Feature::Quotas) {
-            return Err(refusal(reason::version_too_low("quotas need", Feature::Quotas)));
-        }
         let mut keys = self.keys.clone().unwrap_or_default();
         keys.keyspace_id = match ctx.state.keyspaces().named(&keys.keyspace) {
             _ if keys.keyspace.is_empty() => 0,
@@ -51,8 +47,7 @@ impl AdminChange for QuotaChange {
             let mut new = Quota {
                 keys: Some(keys),
                 limit_bytes: self.limit_bytes,
-                limits_live_data: ctx.state.allows(Feature::LiveQuotas)
-                    && !self.counts_old_versions,
+                limits_live_data: !self.counts_old_versions,
                 ..known
             };
             let usage = Usage::counted(&new, ctx.leader.tree());

@@ -2,9 +2,8 @@
 //! recording events.
 
 use quorate_proto::keys::show_range;
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::recovery as wire;
-use quorate_proto::{StoreId, phrase, reason};
+use quorate_proto::{StoreId, phrase};
 
 use super::{RequestResult, convert};
 use crate::core::cluster::events::Severity;
@@ -22,10 +21,6 @@ pub(super) const RECOVERY_DONE_EVENT: &str = "recovery-done";
 
 impl LeaderContext<'_> {
     fn check_lost(&self, lost: &[u64]) -> Result<(), PlacementRefusal> {
-        if self.state.cluster().is_some_and(|cluster| !allows(cluster.version, Feature::Plans)) {
-            let message = reason::version_too_low("recovery needs", Feature::Plans);
-            return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
-        }
         for id in lost.iter().copied().map(StoreId) {
             let Some(store) = self.state.stores().get(&id) else {
                 let message = format!("there is no store {id}: see `quorate store list`");

@@ -1,6 +1,5 @@
 //! Administrative requests about regions: splits, merges, transfers and replica changes.
 
-use quorate_proto::version::Feature;
 use quorate_proto::wire::placement_state::HoldLeader;
 use quorate_proto::wire::{metapb, placement as wire};
 use quorate_proto::{NodeId, Region, RegionId, StoreId};
@@ -201,9 +200,6 @@ impl AdminChange for TransferRegionLeader {
         ctx.leader.plan_transfer(self.region, self.to)?;
         let term = reported(ctx, self.region)?.term.0;
         self.is_watching = true;
-        if !ctx.state.allows(Feature::LeaderEviction) {
-            return Ok((ChangeEffect::None, term));
-        }
         let since_ms = ctx.leader.time_ms(ctx.at.now);
         let range = reported(ctx, self.region)?.region.range.clone();
         let hold = HoldLeader {

@@ -1,7 +1,5 @@
 //! Requests that list and change access control roles.
 
-use quorate_proto::reason;
-use quorate_proto::version::Feature;
 use quorate_proto::wire::access::{RoleBindings, RoleChange, RolesRequest};
 
 use super::RequestResult;
@@ -26,10 +24,6 @@ impl AdminChange for RoleChange {
     type Memo = ();
 
     fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
-        if !ctx.state.allows(Feature::RolesAndRestore) {
-            let message = reason::version_too_low("roles need", Feature::RolesAndRestore);
-            return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
-        }
         self.at_ms = ctx.clock_ms();
         // Applying the command checks again.
         if let Err(reason) = ctx.state.roles_after(self) {

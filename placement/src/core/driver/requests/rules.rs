@@ -1,11 +1,9 @@
 //! The request to correct the placement rules that miss transactional keys.
 
-use quorate_proto::reason;
-use quorate_proto::version::Feature;
 use quorate_proto::wire::placement as wire;
 
 use super::once::{AdminChange, BeginResult, ChangeEffect, ChangeResult};
-use crate::core::driver::{LeaderContext, PlacementRefusal, RefusalKind, RequestStep};
+use crate::core::driver::{LeaderContext, RequestStep};
 use crate::core::replicated::command::Command;
 use crate::core::replicated::settings::{IF_RULES, RESOLUTION};
 
@@ -19,10 +17,6 @@ impl AdminChange for wire::CorrectRulesRequest {
         corrected.retain(|warning| !warning.moves.is_empty());
         if corrected.is_empty() {
             return Ok((ChangeEffect::None, Self::Response { corrected }));
-        }
-        if !ctx.state.allows(Feature::RuleScopes) {
-            let message = reason::version_too_low("correcting rules needs", Feature::RuleScopes);
-            return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
         }
         let changes = vec![
             (IF_RULES.to_owned(), ctx.state.settings().placement_rules().to_owned()),

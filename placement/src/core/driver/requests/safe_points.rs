@@ -6,9 +6,8 @@
 //! succeeds without a change. A safe point ahead of the clock is refused, because new transactions
 //! would start below it and be rejected.
 
-use quorate_proto::version::Feature;
+use quorate_proto::Tso;
 use quorate_proto::wire::pdpb;
-use quorate_proto::{Tso, reason};
 
 use super::RequestResult;
 use super::routes::error;
@@ -37,21 +36,13 @@ impl LeaderContext<'_> {
 
     /// Returns an error header if the safe point may not be set to `to`. Ignores the cluster id.
     fn refuse_change(&mut self, to: u64) -> Option<pdpb::ResponseHeader> {
-        let message = if self.is_in_future(to) {
-            format!("{to} is ahead of placement's clock: use a timestamp that placement has issued")
-        } else if !self.state.has_safe_points() {
-            reason::version_too_low(
-                "safe points other than the GC safe point need",
-                Feature::SafePoints,
-            )
-        } else {
-            return None;
-        };
-        Some(error(self.state, pdpb::ErrorType::Unknown, message))
-    }
-
-    fn is_in_future(&mut self, timestamp: u64) -> bool {
-        Tso(timestamp).physical_ms() > self.clock_ms()
+        let is_in_future = Tso(to).physical_ms() > self.clock_ms();
+        is_in_future.then(|| {
+            let message = format!(
+                "{to} is ahead of placement's clock: use a timestamp that placement has issued"
+            );
+            error(self.state, pdpb::ErrorType::Unknown, message)
+        })
     }
 
     fn raise_command(&mut self, txn: Tso, gc: Tso) -> Command {
@@ -80,9 +71,6 @@ impl LeaderRequest for pdpb::UpdateGcSafePointRequest {
         let new_safe_point = ctx.state.safe_points().gc.0;
         let mut error_header = ctx.check_header(self.header.as_ref());
         if error_header.is_none() && self.safe_point > new_safe_point {
-            if !ctx.state.has_safe_points() && !ctx.is_in_future(self.safe_point) {
-                return Ok(RequestStep::Propose(Command::RaiseSafePoint(self.safe_point)));
-            }
             error_header = ctx.refuse_change(self.safe_point);
             if error_header.is_none() {
                 let to = Tso(self.safe_point);

@@ -2,12 +2,11 @@
 //! (`docs/design/damage.md#disputed-keys`).
 //!
 //! A dispute has no record if it was found before cluster version 17, or while placement was
-//! unreachable. Its replicas still raise an *alert*: an event, which every release replicates. An
+//! unreachable. Its replicas still raise an *alert*: a replicated event. An
 //! alert holds its region until the replicas agree or the keys are recorded. Another event then
 //! closes it, so that each leader finds the same open alerts in the log.
 
 use quorate_consensus::consistency::{RESOLVED, UNRESOLVED};
-use quorate_proto::version::Feature;
 use quorate_proto::wire::placement_state::DisputeKeys;
 use quorate_proto::{KeyRange, RegionId, reason};
 
@@ -27,9 +26,9 @@ impl Disputes {
         self.open.values().flatten()
     }
 
-    /// Returns the commands that record the alerts' keys, if the cluster version allows that.
-    pub(crate) fn to_record(&self, state: &ClusterState) -> Vec<Command> {
-        let keys = self.alerted_keys().filter(|_| state.allows(Feature::DisputedKeys)).cloned();
+    /// Returns the commands that record the alerts' keys.
+    pub(crate) fn to_record(&self) -> Vec<Command> {
+        let keys = self.alerted_keys().cloned();
         keys.map(|it| DisputeKeys { start_key: it.start, end_key: it.end, is_disputed: true })
             .map(Command::DisputeKeys)
             .collect()
@@ -65,7 +64,7 @@ impl Disputes {
     }
 
     /// Raises an alert for each region that has any of `keys`.
-    pub(crate) fn raise_alerts(
+    fn raise_alerts(
         &mut self,
         tree: &RegionTree,
         keys: &KeyRange,

@@ -20,15 +20,14 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::text::plural;
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::placement::Condition;
-use quorate_proto::{Epoch, Peer, Region, RegionId, StoreId, Term, generation, phrase, reason};
+use quorate_proto::{Epoch, Peer, Region, RegionId, StoreId, Term, generation, phrase};
 
 use super::stale_replicas::{NO_OPERATOR, StoreOrder, destroy_if_discarded};
 use crate::core::changes::operators::{OperatorStep, Order};
 use crate::core::cluster::events::Severity;
 use crate::core::cluster::stores::StoreContacts;
-use crate::core::cluster::tree::{RegionStatus, RegionTree};
+use crate::core::cluster::tree::RegionStatus;
 use crate::core::leader::clock::Moment;
 use crate::core::leader::journal::Journal;
 use crate::core::leader::quorum::has_majority;
@@ -56,8 +55,6 @@ pub(crate) struct Forks {
     claims: BTreeMap<RegionId, Claim>,
     /// Ids up to this one may be in use, even if the replicated state does not record them.
     id_floor: u64,
-    /// Stands in for `min_epoch_version` while the cluster version is too low to replicate that.
-    unrecorded_version: u64,
     /// An epoch version that all regions are known to have reached.
     reached_version: u64,
 }
@@ -66,7 +63,6 @@ pub(crate) struct Forks {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ForkInputs<'a> {
     pub(crate) reports: &'a Reports,
-    pub(crate) cluster_version: u32,
     pub(crate) moment: Moment,
 }
 
@@ -92,8 +88,6 @@ enum ClaimState {
     Raising,
     /// This rival has a leader.
     Opposed(RegionId),
-    /// The cluster version is too low to raise an epoch.
-    Unsupported,
 }
 
 impl Forks {
@@ -158,23 +152,6 @@ impl Forks {
         orders
     }
 
-    /// Handles a placement member's acceptance of an older copy. Placement may then not know which
-    /// regions have lost changes, so all must move to a new generation. Returns the
-    /// `min_epoch_version` to replicate, or 0 if the cluster version is too low for that.
-    pub(crate) fn on_member_copy_accepted(
-        &mut self,
-        state: &ClusterState,
-        tree: &RegionTree,
-    ) -> u64 {
-        let versions = tree.iter().map(|info| info.region.epoch.version);
-        let version = generation::after(versions.max().unwrap_or(0)).unwrap_or(0);
-        if state.allows(Feature::RecordedCopies) {
-            return version;
-        }
-        self.unrecorded_version = version;
-        0
-    }
-
     /// Returns the orders by which the serving regions outrank a lost history, before its stores
     /// can return and report it.
     pub(crate) fn outrank_unknown_history(
@@ -182,7 +159,7 @@ impl Forks {
         state: &ClusterState,
         inputs: ForkInputs<'_>,
     ) -> Vec<StoreOrder> {
-        let version = state.counters().min_epoch_version.max(self.unrecorded_version);
+        let version = state.counters().min_epoch_version;
         if version <= self.reached_version {
             return Vec::new();
         }
@@ -221,9 +198,6 @@ impl Forks {
                 ClaimState::Opposed(rival) => format!(
                     "{rival} serves some of the same keys; to discard {rival}, stop its stores"
                 ),
-                ClaimState::Unsupported => {
-                    format!("to follow it, run {}", reason::raise_to(Feature::RaisedEpochs))
-                }
             };
             let text = format!("leads {} with an older history: {advice}", plural(count, "region"));
             Condition { kind: HISTORY_FORKED.to_owned(), text, process: store.to_string() }
@@ -245,20 +219,18 @@ impl Claim {
         let region = &info.region;
         let known = reports.tree().get(region.id);
         let has_stale_epoch = known.is_none_or(|known| known.region.epoch != region.epoch)
-            || reports.is_former(region, inputs.cluster_version);
+            || reports.is_former(region);
         let is_serving =
             |it: &RegionStatus| reports.is_led(it, now) || reports.is_led_unseen(it, now);
         let opponent = rivals.iter().find(|it| is_serving(it)).map(|it| it.region.id);
         if opponent.is_some() || rivals.iter().any(|it| may_be_led(reports.stores(), it, now)) {
             self.opposed_at = now;
         }
-        let is_supported = allows(inputs.cluster_version, Feature::RaisedEpochs);
         let is_lasting = now.since(self.opened_at) >= CLAIM_GRACE;
         self.state = match opponent {
             _ if !has_stale_epoch || info.merging.is_some() => None,
             Some(rival) => is_lasting.then_some(ClaimState::Opposed(rival)),
-            None if is_supported => Some(ClaimState::Raising),
-            None => is_lasting.then_some(ClaimState::Unsupported),
+            None => Some(ClaimState::Raising),
         };
     }
 
@@ -359,8 +331,7 @@ impl ForkInputs<'_> {
         }
         let conf_ver = generation::after(highest.conf_ver)?;
         let version = generation::after(highest.version)?;
-        let step = OperatorStep::RaiseEpoch { to: Epoch { conf_ver, version } };
-        allows(self.cluster_version, Feature::RaisedEpochs).then_some(step)
+        Some(OperatorStep::RaiseEpoch { to: Epoch { conf_ver, version } })
     }
 }
 

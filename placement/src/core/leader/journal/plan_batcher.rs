@@ -6,7 +6,6 @@
 
 use std::collections::VecDeque;
 
-use quorate_proto::version::Feature;
 use quorate_proto::wire::placement_state::ChangeReceipt;
 use quorate_proto::{RegionId, Term};
 
@@ -103,13 +102,6 @@ impl PlanBatcher {
         let has_ended = |known: &&Operator| {
             operators.of(known.region).is_none_or(|operator| operator.id != known.id)
         };
-        let replicable = |event: &PendingEvent| {
-            if state.allows(Feature::EventSubjects) {
-                event.clone()
-            } else {
-                PendingEvent { mentions: Vec::new(), promoted: None, ..event.clone() }
-            }
-        };
         let plan = Plan {
             operators: operators.iter().filter(changed).cloned().collect(),
             ended: stored.values().filter(has_ended).map(|known| known.id).collect(),
@@ -117,7 +109,7 @@ impl PlanBatcher {
             events: EventBatch {
                 term: self.term,
                 first: self.first_event_number,
-                content: self.pending.iter().take(MAX_BATCH).map(replicable).collect(),
+                content: self.pending.iter().take(MAX_BATCH).cloned().collect(),
             },
             outcomes: new_outcomes(state, operators),
             slow_stores: (slow_stores != state.slow_stores()).then(|| slow_stores.clone()),
@@ -139,9 +131,6 @@ impl PlanBatcher {
 /// Returns the operator outcomes that are not yet replicated, oldest first. The replicated list has
 /// the same order and capacity as the leader's, so the missing ones are always the last.
 fn new_outcomes(state: &ClusterState, operators: &OperatorController) -> Vec<EndedOperator> {
-    if !state.supports_outcomes() {
-        return Vec::new();
-    }
     let known = state.ended_operators();
     let unreplicated = operators.ended().rev().take_while(|ended| !known.has(ended.operator.id));
     let mut outcomes: Vec<EndedOperator> = unreplicated.cloned().collect();

@@ -3,10 +3,9 @@
 //! The evict-leader scheduler moves the leaders of regions. This module moves placement's own, which
 //! also leaves a node whose store is slow or failing.
 
-use quorate_proto::version::Feature;
 use quorate_proto::wire::placement::Condition;
 use quorate_proto::wire::placement_state::DrainStore;
-use quorate_proto::{NodeId, RegionId, Role, StoreId, reason};
+use quorate_proto::{NodeId, RegionId, Role, StoreId};
 use thiserror::Error;
 
 use super::placement_membership::{PlacementGroupStep, placement_group};
@@ -26,8 +25,6 @@ pub const STORE_DRAINED: &str = "store-drained";
 pub enum DrainRefusal {
     #[error("{0} is not a store of this cluster; `quorate store list` shows the stores")]
     Unknown(StoreId),
-    #[error("{}", reason::version_too_low("draining needs", Feature::LeaderEviction))]
-    Unsupported,
     #[error("{0} cannot be drained: it has the only voter of {1}")]
     SoleVoter(StoreId, RegionId),
     #[error(
@@ -48,9 +45,6 @@ pub(crate) fn drain_store(
     store: StoreId,
     drained: bool,
 ) -> Result<Command, DrainRefusal> {
-    if !state.allows(Feature::LeaderEviction) {
-        return Err(DrainRefusal::Unsupported);
-    }
     if !is_present(state, store) {
         return Err(DrainRefusal::Unknown(store));
     }

@@ -42,9 +42,6 @@ impl Membership {
         report: &NodeReport,
         journal: &mut Journal,
     ) -> Option<Command> {
-        if !facts.state.supports_nodes() {
-            return None;
-        }
         let store = StoreId(report.store_id);
         let address = report.address.clone();
         let known = facts.state.nodes().get(&store);

@@ -11,7 +11,6 @@
 
 use quorate_consensus::members::MAX_BEHIND;
 use quorate_consensus::view::unapplied;
-use quorate_proto::version::Feature;
 use quorate_proto::{NodeId, PeerId, Role};
 
 use super::Membership;
@@ -59,7 +58,7 @@ impl Membership {
     }
 
     /// Advances the placement group's membership change. Returns the next step once its member
-    /// records are replicated. The cluster version must allow such changes.
+    /// records are replicated.
     pub(crate) fn advance_placement_group(
         &mut self,
         facts: &Facts<'_>,
@@ -241,9 +240,6 @@ pub(crate) fn change_placement_member(
     force: bool,
     journal: &mut Journal,
 ) -> Result<(), OperatorError> {
-    if !facts.state.allows(Feature::MemberChanges) {
-        return Err(OperatorError::MemberChangesUnsupported);
-    }
     let limits = facts.state.settings().limits();
     let group_view = placement_group(changes, facts.state, raft_progress);
     let records = changes.lifecycles().of(PLACEMENT_GROUP).to_vec();

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use quorate_proto::phrase::{self, Phrase, Subject};
-use quorate_proto::version::Feature;
 use quorate_proto::wire::placement_state::OfferSeat;
 use quorate_proto::{NodeId, StoreId};
 
@@ -132,10 +131,8 @@ impl Membership {
                     (Some(to), _) => {
                         Some(Handover::Change(MemberChange::Move { from: member, to }))
                     }
-                    (None, Some(store)) if facts.state.allows(Feature::SeatHandover) => {
-                        mark(store, true, member.0)
-                    }
-                    (None, Some(_) | None) => None,
+                    (None, Some(store)) => mark(store, true, member.0),
+                    (None, None) => None,
                 }
             }
             (

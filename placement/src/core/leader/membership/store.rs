@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use quorate_advice as advice;
 use quorate_consensus::time::Instant;
-use quorate_proto::version::Feature;
 use quorate_proto::wire::placement::StoreOutlook;
 use quorate_proto::wire::placement::store_outlook::Removal;
-use quorate_proto::{Peer, RegionId, Role, StoreId, reason};
+use quorate_proto::{Peer, RegionId, Role, StoreId};
 use thiserror::Error;
 
 use super::Membership;
@@ -84,11 +83,6 @@ pub enum RemoveRefusal {
     Unreported(StoreId),
     #[error("{0} is not up, or is the store being replaced: name a store that is up")]
     NotUp(StoreId),
-    #[error(
-        "{}; until then `quorate store remove --dead` leaves the choice to placement",
-        reason::version_too_low("choosing a replacement store needs", Feature::OperatorOutcomes)
-    )]
-    ReplaceUnsupported,
     #[error(transparent)]
     Operator(#[from] OperatorError),
 }
@@ -153,9 +147,6 @@ impl Membership {
         RemovalOptions { cancel, dead, shrink }: RemovalOptions,
     ) -> Result<(Command, u64), RemoveRefusal> {
         let facts = inputs.facts;
-        if !facts.state.allows(Feature::Plans) {
-            return Err(OperatorError::ReplicaChangesUnsupported.into());
-        }
         let store = facts.state.stores().get(&id).ok_or(RemoveRefusal::Unknown(id))?;
         let change_state = |persisted_state| Command::ChangeStore { store: id, persisted_state };
         let replicas = facts.tree.hosted_by(id).count() as u64;
@@ -307,9 +298,6 @@ impl Membership {
         let other = facts.state.stores().get(&with).ok_or(RemoveRefusal::Unknown(with))?;
         if with == id || facts.stores.state(other, facts.now) != StoreState::Up {
             return Err(RemoveRefusal::NotUp(with));
-        }
-        if !facts.state.supports_outcomes() {
-            return Err(RemoveRefusal::ReplaceUnsupported);
         }
         let (_, replicas) = self.approve_removal(
             inputs,

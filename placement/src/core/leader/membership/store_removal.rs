@@ -176,14 +176,11 @@ fn why_not_known_empty(
         return Some(format!("it still has {replicas} that no region lists"));
     }
     // A removed store exits, and its copies could no longer be fetched.
-    match facts.reports.saved_copies().count(store, facts.stores) {
-        Some(0) => None,
-        Some(copies) => Some(format!(
-            "it has {}, which `quorate region collect` must fetch first",
-            plural(copies, "saved replica")
-        )),
-        None => Some("it has not yet told placement whether it has saved replicas".to_owned()),
-    }
+    let copies = contact.stats.saved_copies;
+    (copies > 0).then(|| {
+        let copies = plural(copies, "saved replica");
+        format!("it has {copies}, which `quorate region collect` must fetch first")
+    })
 }
 
 /// Returns whether a rolled-back replica addition may still take effect, because the command to

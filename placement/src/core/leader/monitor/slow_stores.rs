@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 
-use quorate_proto::version::Feature;
 use quorate_proto::wire::placement::Condition;
 use quorate_proto::{RegionId, StoreId};
 
@@ -56,13 +55,9 @@ impl HealthMonitor {
         &mut self,
         reports: &Reports,
         operators: &OperatorController,
-        state: &ClusterState,
         moment: Moment,
     ) {
         let Moment { now, now_ms } = moment;
-        if !state.allows(Feature::SlowStores) {
-            return;
-        }
         let Some(since_ms) = self.faults.examined_until_ms.replace(now_ms) else { return };
         for ended in operators.ended().filter(|it| it.at_ms > since_ms && it.at_ms <= now_ms) {
             if let OperatorGoal::TransferLeader { from, to } = ended.operator.goal
@@ -86,9 +81,6 @@ impl HealthMonitor {
         journal: &mut Journal,
     ) {
         let Moment { now, now_ms } = moment;
-        if !state.allows(Feature::SlowStores) {
-            return;
-        }
         let settings = state.settings().slow_stores();
         let mut compared = reports.serving_stores(state, now);
         let exemption = |id: StoreId| {
@@ -120,9 +112,7 @@ impl HealthMonitor {
         faults.forget(|id| exemption(id).is_some());
         let lists = (marks.slow(), state.drained_stores());
         let verdicts = faults.scan(reports.stores(), &compared, lists, now);
-        if state.allows(Feature::LeaderEviction) {
-            events.extend(marks.apply_verdicts(verdicts, settings, now, now_ms));
-        }
+        events.extend(marks.apply_verdicts(verdicts, settings, now, now_ms));
         let unsteady = reports.tree().unsteady().filter_map(|id| reports.tree().get(id));
         let pending = unsteady.flat_map(|info| {
             info.region.peers.iter().filter(|peer| info.pending.contains(&peer.id))

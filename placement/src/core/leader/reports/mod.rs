@@ -178,7 +178,6 @@ impl Reports {
         &mut self,
         info: RegionStatus,
         is_full: bool,
-        cluster_version: u32,
         now: Instant,
     ) -> RegionUpdate {
         let id = info.region.id;
@@ -196,11 +195,8 @@ impl Reports {
         let has_new_size = !info.stats.is_unmeasured
             && known.is_some_and(|known| magnitude(known) != magnitude(&info));
 
-        let insertion = if self.is_former(&info.region, cluster_version) {
-            None
-        } else {
-            self.tree.insert(info).ok()
-        };
+        let insertion =
+            if self.is_former(&info.region) { None } else { self.tree.insert(info).ok() };
         let is_accepted =
             insertion.is_some() && self.tree.get(id).is_some_and(|known| known.term == term);
         if let Some(insertion) = &insertion {

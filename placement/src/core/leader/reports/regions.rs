@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 
 use quorate_consensus::time::Instant;
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{KeyRange, Region, RegionId, StoreId};
 
@@ -55,10 +54,9 @@ impl Reports {
 
     /// Returns whether the region lost its keys at this epoch or a later one. Such a report is
     /// stale even if no region holds those keys now, because clients may have cached one that did.
-    pub(crate) fn is_former(&self, region: &Region, cluster_version: u32) -> bool {
+    pub(crate) fn is_former(&self, region: &Region) -> bool {
         let former = self.tree.former(region.id);
-        allows(cluster_version, Feature::RaisedEpochs)
-            && former.is_some_and(|former| !former.region.epoch.is_stale_against(region.epoch))
+        former.is_some_and(|former| !former.region.epoch.is_stale_against(region.epoch))
     }
 
     /// Records that `store` does not lead the region as the tree has it.

@@ -6,14 +6,12 @@ use std::sync::Arc;
 use quorate_consensus::host::conditions::DATA_LOST;
 use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::placement::ConditionReport;
 
 use super::Reports;
 use crate::core::cluster::events::PendingEvent;
 use crate::core::cluster::nodes::MIN_REDUNDANT_NODES;
 use crate::core::cluster::stores::{PersistedStoreState, StoreInfo, StoreState};
-use crate::core::health::saved_copies::{CopyAnswer, CopyQuestion};
 use crate::core::leader::clock::Moment;
 use crate::core::replicated::state::ClusterState;
 
@@ -35,8 +33,8 @@ impl Reports {
     }
 
     /// Marks a store's reports so far as too old to prove that it is empty.
-    pub(crate) fn require_fresh_report(&mut self, store: StoreId, now: Instant) {
-        self.stores.mark_outdated(store, now);
+    pub(crate) fn require_fresh_report(&mut self, store: StoreId) {
+        self.stores.mark_outdated(store);
     }
 
     /// Updates which stores may have saved copies. Returns the events that record the changes.
@@ -119,33 +117,11 @@ impl Reports {
     }
 
     /// Returns the newest active cluster version that every store supports. Stores are sent this
-    /// version, so that no store sends a format that the receiving store would reject. Returns
-    /// `None` while a store that may have replicas has not reported to this leader and may run an
-    /// older binary; stores then keep the version that they last received.
-    pub(crate) fn common_version(&self, state: &ClusterState, now: Instant) -> Option<u32> {
-        let mut version = state.cluster().map_or(0, |cluster| cluster.version);
-        // From `Feature::RolesAndRestore` on, older binaries cannot join, so there is no need to
-        // wait for a store that has not reported. Waiting would leave a new store without a
-        // version.
-        let rejects_older = allows(version, Feature::RolesAndRestore);
-        for store in state.stores().values().filter(|store| !self.stores.is_lost(store, now)) {
-            match self.stores.last(store.id) {
-                Some(contact) => version = version.min(contact.stats.known_version),
-                None if rejects_older || store.persisted_state == PersistedStoreState::Joining => {}
-                None => return None,
-            }
-        }
-        Some(version)
-    }
-
-    /// Returns the questions for the stores whose reports do not count their saved copies.
-    pub(crate) fn copy_questions(&self, state: &ClusterState) -> Vec<CopyQuestion> {
-        let stores = state.stores().values();
-        stores.filter_map(|store| self.saved_copies.question(store, &self.stores)).collect()
-    }
-
-    /// Records the answer to one of the [`Self::copy_questions`].
-    pub(crate) fn record_copy_answer(&mut self, answer: CopyAnswer) {
-        self.saved_copies.record(answer);
+    /// version, so that no store sends a format that the receiving store would reject.
+    pub(crate) fn common_version(&self, state: &ClusterState, now: Instant) -> u32 {
+        let version = state.cluster().map_or(0, |cluster| cluster.version);
+        let present = state.stores().values().filter(|store| !self.stores.is_lost(store, now));
+        let contacts = present.filter_map(|store| self.stores.last(store.id));
+        contacts.map(|contact| contact.stats.known_version).fold(version, u32::min)
     }
 }

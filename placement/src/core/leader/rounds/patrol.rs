@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_proto::version::Feature;
 use quorate_proto::{StoreId, phrase};
 
 use super::Rounds;
@@ -47,6 +46,7 @@ pub(super) struct PatrolInputs {
     /// Each store's record, its state, whether it is lost, and its split thresholds.
     stores: Vec<(Arc<StoreInfo>, StoreState, bool, [u64; 2])>,
     shrink_roles: Option<(StoreId, StoreId)>,
+    /// A raise can change the hosts of the stores.
     cluster_version: u32,
 }
 
@@ -92,7 +92,7 @@ impl Rounds {
         let inputs = PatrolInputs {
             stores: stores.collect(),
             shrink_roles: shrink_roles(facts.state),
-            cluster_version: view.cluster_version,
+            cluster_version: facts.state.cluster().map_or(0, |cluster| cluster.version),
         };
         if inputs != self.patrol_inputs
             || (self.checkers.reclaims.has_shortage() && self.patrol.is_complete())
@@ -165,9 +165,8 @@ impl Rounds {
         if !self.patrol.is_in_round() {
             return 0;
         }
-        let merges_allowed = facts.state.allows(Feature::Merges)
-            && !self.checkers.is_paused(Checker::Merge)
-            && !facts.policy.are_rules_lost;
+        let merges_allowed =
+            !self.checkers.is_paused(Checker::Merge) && !facts.policy.are_rules_lost;
         let stores_where = |predicate: &dyn Fn(&StoreInfo) -> bool| -> BTreeSet<StoreId> {
             facts
                 .state
@@ -204,7 +203,7 @@ impl Rounds {
                 self.patrol.revisit_at(region, facts.now_ms, facts.now_ms);
             }
             round.region_work = round.region_work.take().or_else(|| region_work(facts, &info));
-            if !facts.state.allows(Feature::Plans) || (busy && !changes.may_preempt(&info, &lost)) {
+            if busy && !changes.may_preempt(&info, &lost) {
                 continue;
             }
             // If the repair would preempt an operator, plan it with the member lifecycle records as

@@ -1,7 +1,6 @@
 //! Builds the view of the cluster from which checkers and schedulers plan.
 
 use quorate_proto::RegionId;
-use quorate_proto::version::Feature;
 
 use super::Rounds;
 use crate::core::leader::facts::Facts;
@@ -53,13 +52,11 @@ impl Rounds {
         view.being_split = self.ages.being_split(facts.now_ms).collect();
         view.add_backoffs = changes.operators().failed_additions(facts.now_ms);
         view.pinned_learners = changes.pinned_learners();
-        view.may_move = facts.state.allows(Feature::Plans) && !facts.policy.are_rules_lost;
-        view.cluster_version = facts.state.cluster().map_or(0, |cluster| cluster.version);
         view
     }
 
     /// Describes the merge checker's finding for a region; `None` if it is too large to merge,
-    /// merges are unsupported or held, or no operator can start on it.
+    /// merges are held, or no operator can start on it.
     pub(crate) fn describe_merge_check(
         &self,
         facts: &Facts<'_>,
@@ -68,11 +65,7 @@ impl Rounds {
         region: RegionId,
     ) -> Option<String> {
         let info = facts.tree.get(region)?;
-        if !facts.state.allows(Feature::Merges) || changes.operators().check_start(region).is_err()
-        {
-            return None;
-        }
-        if facts.policy.are_rules_lost {
+        if facts.policy.are_rules_lost || changes.operators().check_start(region).is_err() {
             return None;
         }
         let view = self.view(facts, health, changes);

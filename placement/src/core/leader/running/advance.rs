@@ -6,7 +6,6 @@
 //! controller only after the records and the operator that require it are replicated, and, unless a
 //! user has requested it, only if the [`RuleGuard`] accepts it.
 
-use quorate_proto::version::Feature;
 use quorate_proto::{NodeId, PeerId, RegionId, Role, StoreId};
 
 use super::RunningChanges;
@@ -29,8 +28,7 @@ impl RunningChanges {
     /// Advances a region's merge or membership change by one step.
     pub(super) fn advance(&mut self, facts: &Facts<'_>, region: RegionId, journal: &mut Journal) {
         // A merge excludes all other changes to the region.
-        let is_merge_source =
-            facts.state.allows(Feature::Merges) && self.advance_merge(facts, region, journal);
+        let is_merge_source = self.advance_merge(facts, region, journal);
         if is_merge_source && facts.tree.get(region).is_some() {
             return;
         }
@@ -45,7 +43,7 @@ impl RunningChanges {
         let is_idle = info.voter_count() == info.region.peers.len()
             && self.lifecycles.of(region).is_empty()
             && self.operators.of(region).is_none();
-        if is_idle || !facts.state.allows(Feature::Plans) {
+        if is_idle {
             return;
         }
         let group = self.group(facts, &info);

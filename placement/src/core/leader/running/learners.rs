@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_proto::version::Feature;
 use quorate_proto::{KeyRange, NodeId, RegionId, Role, StoreId};
 
 use super::RunningChanges;
@@ -36,9 +35,6 @@ impl RunningChanges {
         store: Option<StoreId>,
     ) -> Vec<(RegionId, StoreId)> {
         let mut found = Vec::new();
-        if !state.allows(Feature::LearnerPurposes) {
-            return found;
-        }
         for region in self.lifecycles.groups(|it| it.purpose == LearnerPurpose::Unknown) {
             let Some(info) = tree.get(region) else { continue };
             let needs = learner_needs(policy, state, info);
@@ -116,8 +112,7 @@ impl RunningChanges {
             | MemberChange::Promote { .. }
             | MemberChange::Demote { .. } => LearnerPurpose::Voter,
         };
-        let is_for_rule =
-            purpose == LearnerPurpose::Rule && facts.state.allows(Feature::RuleLearners);
+        let is_for_rule = purpose == LearnerPurpose::Rule;
         for record in records.iter_mut().filter(|it| it.operator == operator.id) {
             if !is_learner(record.node) {
                 (record.purpose, record.is_for_rule) = (purpose, is_for_rule);
@@ -221,10 +216,7 @@ impl RunningChanges {
         journal: &mut Journal,
     ) {
         let region = info.region.id;
-        if !facts.state.allows(Feature::RuleLearners)
-            || !info.leader_reported
-            || self.operators.of(region).is_some()
-        {
+        if !info.leader_reported || self.operators.of(region).is_some() {
             return;
         }
         let voters = group.voters().filter(|voter| voter.alive && !voter.is_leaving).count();

@@ -7,13 +7,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_proto::version::Feature;
 use quorate_proto::{KeyRange, PeerId, Region, RegionId};
 
 use super::span_index::SpanIndex;
-use crate::core::changes::lifecycle::{
-    CatchUpProgress, LearnerPurpose, MemberRecord, record_spans,
-};
+use crate::core::changes::lifecycle::{CatchUpProgress, MemberRecord, record_spans};
 use crate::core::replicated::state::ClusterState;
 
 /// A batch takes no further group once its records have this many bytes of keys.
@@ -25,8 +22,6 @@ pub struct Lifecycles {
     groups: BTreeMap<RegionId, Vec<MemberRecord>>,
     spans: SpanIndex,
     dirty: BTreeSet<RegionId>,
-    /// Whether the cluster version allowed purposes and spans in the last batch.
-    saves_purposes: bool,
 }
 
 impl Lifecycles {
@@ -40,7 +35,9 @@ impl Lifecycles {
             }
             spans.replace(*region, [], spans_of(records));
         }
-        Self { groups, spans, ..Self::default() }
+        // Records from before cluster version 17 have only just received their spans.
+        let dirty = groups.keys().copied().collect();
+        Self { groups, spans, dirty }
     }
 
     /// Returns the records of the region that last held the keys of `child`.
@@ -109,18 +106,14 @@ impl Lifecycles {
     /// [`MemberRecord::is_same`] compares.
     pub fn is_durable(&self, region: RegionId, state: &ClusterState) -> bool {
         let stored = state.lifecycles().get(&region).map_or(&[][..], Vec::as_slice);
-        is_same(&self.stored_form(region, state), stored)
+        is_same(self.of(region), stored)
     }
 
-    /// Returns a group's records without the fields that the cluster version cannot replicate.
-    fn stored_form(&self, region: RegionId, state: &ClusterState) -> Vec<MemberRecord> {
+    /// Returns a group's records without their catch-up progress, which is not replicated.
+    fn stored_form(&self, region: RegionId) -> Vec<MemberRecord> {
         let mut records = self.of(region).to_vec();
         for record in &mut records {
             record.catch_up = CatchUpProgress::new(record.since_ms);
-            record.was_ready_ms = record.was_ready_ms.filter(|_| state.supports_outcomes());
-            if !state.allows(Feature::LearnerPurposes) {
-                (record.purpose, record.span) = (LearnerPurpose::Unknown, None);
-            }
         }
         records
     }
@@ -131,10 +124,6 @@ impl Lifecycles {
         state: &ClusterState,
         limit: usize,
     ) -> Vec<(RegionId, Vec<MemberRecord>)> {
-        if !self.saves_purposes && state.allows(Feature::LearnerPurposes) {
-            self.saves_purposes = true;
-            self.dirty.extend(self.groups.keys());
-        }
         let mut key_bytes = 0;
         let dirty: Vec<RegionId> = self.dirty.iter().copied().collect();
         let mut differing = Vec::new();
@@ -143,7 +132,7 @@ impl Lifecycles {
             if self.is_durable(region, state) {
                 self.dirty.remove(&region);
             } else if differing.len() < limit && key_bytes < SAVED_KEY_BYTES {
-                let records = self.stored_form(region, state);
+                let records = self.stored_form(region);
                 for span in records.iter().flat_map(|record| &record.span) {
                     key_bytes += span.range.start.len() + span.range.end.len();
                 }

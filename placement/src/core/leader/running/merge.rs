@@ -6,7 +6,6 @@
 //! frozen.
 
 use quorate_proto::RegionId;
-use quorate_proto::version::Feature;
 
 use super::RunningChanges;
 use crate::core::changes::operators::{
@@ -185,9 +184,6 @@ impl RunningChanges {
         candidate: OperatorCandidate,
         journal: &mut Journal,
     ) -> Result<u64, OperatorError> {
-        if !facts.state.allows(Feature::Merges) {
-            return Err(OperatorError::MergesUnsupported);
-        }
         let region = candidate.region;
         let text = format!("{region} will {}: {}", candidate.goal, candidate.reason);
         let id = self.operators.start(candidate, facts.now_ms)?;
@@ -244,9 +240,6 @@ impl RunningChanges {
         source: &RegionStatus,
         into: Option<RegionId>,
     ) -> Result<RegionId, OperatorError> {
-        if !facts.state.allows(Feature::Merges) {
-            return Err(OperatorError::MergesUnsupported);
-        }
         let id = source.region.id;
         let check = |target: &RegionStatus| -> Result<(), OperatorError> {
             rules::check(view, source, target)?;

@@ -1,6 +1,5 @@
 //! Administrative requests. Each is validated first; a refusal names the rule that it violates.
 
-use quorate_proto::version::Feature;
 use quorate_proto::{NodeId, RegionId, Role, StoreId};
 use thiserror::Error;
 
@@ -70,8 +69,7 @@ impl RunningChanges {
         let stored = state.operators().values().find(|operator| operator.region == group);
         let [stored, running] =
             [stored, self.operators.of(group)].map(|it| it.map(|it| (it.id, &it.goal)));
-        !state.allows(Feature::Plans)
-            || (stored == running && self.lifecycles.is_durable(group, state))
+        stored == running && self.lifecycles.is_durable(group, state)
     }
 
     /// Checks that a requested split or transfer could start, or replace or share the region's
@@ -238,9 +236,6 @@ impl RunningChanges {
         let OperatorGoal::Members(change) = &goal else {
             return self.operators.start(candidate, facts.now_ms);
         };
-        if !facts.state.allows(Feature::Plans) {
-            return Err(OperatorError::ReplicaChangesUnsupported);
-        }
         let info = facts.tree.get(region).cloned().ok_or(OperatorError::UnknownRegion(region))?;
         let mut group = self.group(facts, &info);
         if group.leader.is_none() {

@@ -36,7 +36,7 @@ use quorate_proto::text::plural;
 
 use super::candidate::{Blocker, CandidateSearch};
 use super::round::RoundState;
-use crate::core::changes::operators::{OperatorError, OperatorGoal};
+use crate::core::changes::operators::OperatorGoal;
 use crate::core::cluster::policy::Tolerances;
 use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::stores::StoreState;
@@ -206,9 +206,6 @@ impl BalanceScope {
             _ if self.tolerates(extremes(&order)) => spread,
             _ if round.view.policy.are_rules_lost => {
                 format!("{spread}; waiting until the lost placement rules are set again")
-            }
-            _ if !round.view.may_move => {
-                format!("{spread}; {}", OperatorError::ReplicaChangesUnsupported)
             }
             _ if round.moves_left() == 0 => format!("{spread}; waiting for running moves"),
             Some((store, why)) => format!("{spread}; no {noun} may move: {store} {why}"),

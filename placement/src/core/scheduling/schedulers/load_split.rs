@@ -22,8 +22,7 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::backoff::Backoff;
-use quorate_proto::version::{Feature, allows};
-use quorate_proto::{KeyRange, Region, RegionId, StoreId, reason};
+use quorate_proto::{KeyRange, Region, RegionId, StoreId};
 
 use super::overload::{Overload, chance};
 use super::relief::payback;
@@ -181,9 +180,6 @@ impl LoadSplit {
         let (view, settings) = (round.view, round.view.policy.hot);
         if settings.split_load == 0.0 {
             return "is off: hot.split_load is 0".to_owned();
-        }
-        if !allows(view.cluster_version, Feature::LoadSplits) {
-            return reason::needs_version(Feature::LoadSplits);
         }
         let mut overloads = round.overloads.clone();
         self.marginal_at.retain(|_, at| now.since(*at) < settings.split_after);

@@ -86,9 +86,10 @@ impl<'a> RoundState<'a> {
 
     /// Returns how many more replica moves may be proposed.
     pub(super) fn moves_left(&self) -> usize {
-        match self.view.may_move {
-            true => MAX_MOVES.saturating_sub(self.moves).min(self.capacity),
-            false => 0,
+        if self.view.policy.are_rules_lost {
+            0
+        } else {
+            MAX_MOVES.saturating_sub(self.moves).min(self.capacity)
         }
     }
 

@@ -231,7 +231,7 @@ fn move_replica(
     let (view, role) = (round.view, RuleRole::Voters);
     // Move no replica if a voter is down. The checkers replace it only after the store's down timeout
     // (30 minutes by default), and the client should not wait that long.
-    if !view.may_move || round.has_absent_voter(info) {
+    if view.policy.are_rules_lost || round.has_absent_voter(info) {
         return NextAction::Done;
     }
     let (mut possible, mut is_limited) = (Vec::new(), false);

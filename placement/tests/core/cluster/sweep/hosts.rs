@@ -222,7 +222,7 @@ impl Run {
             stats,
             incarnation: 1 + host.restarts,
             sequence: host.reports,
-            acked: Some(host.reports - 1),
+            acked: host.reports - 1,
             late_heartbeats: host.late_heartbeats.clone(),
             heard,
             unreachable,
