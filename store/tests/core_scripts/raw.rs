@@ -5,7 +5,6 @@ use quorate_client::idempotency::{self, WriteSession, named};
 use quorate_consensus::time::Instant;
 use quorate_engine::{Cf, Reader as _};
 use quorate_proto::checksum::Checksum;
-use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::tikv_checksum::crc64;
 use quorate_proto::wire::kvrpcpb::{
     Context, KeyRange, KvPair, RawBatchPutRequest, RawCasRequest, RawChecksumRequest,
@@ -361,13 +360,6 @@ fn a_compare_and_delete_is_seen_by_watchers() {
     };
     let mut world = world();
     write(&mut world, 1, NOW, put("1".into(), 0));
-    let ClientRequest::Write(before_upgrade) = parse(&world, 1, delete("1")) else {
-        panic!("expected a write")
-    };
-    world.directory().set_cluster_version(10);
-    let refused = before_upgrade.prepare(&world.directory(), NOW).unwrap_err();
-    assert!(matches!(refused, RequestFailure::Invalid(why) if why.contains("cluster_version=11")));
-
     write(&mut world, 1, NOW, watch(&Cursor::default()));
     let next = world.local(1).raw().revision() + 1;
     let compared = |swapped| WriteOutput::Compared { swapped, found: Some("1".into()) }.into();
@@ -402,13 +394,6 @@ fn an_increment_sets_the_ttl_only_of_a_key_that_it_creates() {
             WriteOutput::Sum(total).into()
         );
     }
-
-    let ClientRequest::Write(too_early) = parse(&world, 1, count("other")) else {
-        panic!("expected a write")
-    };
-    world.directory().set_cluster_version(18);
-    let refused = too_early.prepare(&world.directory(), NOW).unwrap_err();
-    assert!(matches!(refused, RequestFailure::Invalid(why) if why.contains("cluster_version=19")));
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use prost::Message as _;
 use quorate_consensus::api::{ApplyTask, CommittedEntry};
 use quorate_consensus::view::{PeerProgress, ReplicationStatus};
 use quorate_consensus::worker::ApplyOutcome;

@@ -60,7 +60,7 @@ impl RunningStore {
             let shutdown = async {
                 let _ = stopped.await;
             };
-            let result = run(config, Arc::new(FixedSettings), Box::new(|_| Box::pin(shutdown)));
+            let result = run(config, Arc::new(FixedSettings), |_| Box::pin(shutdown));
             let _ = exit_sender.send(result);
         });
         Self { stop, exit_result }

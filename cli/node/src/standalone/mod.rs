@@ -62,7 +62,7 @@ pub fn store(matches: &ArgMatches) -> CliResult {
         joined::announce(&config);
         protect_until_signal(config.data, protection, failure).await;
     };
-    let result = quorate_store::run(node, source, Box::new(|_| Box::pin(shutdown)));
+    let result = quorate_store::run(node, source, |_| Box::pin(shutdown));
     exit_with(result, failed)
 }
 

@@ -85,52 +85,46 @@ fn run_until(
     let (stop_seat, stopping) = watch::channel(false);
     let (mut seat_thread, mut etcd_thread, mut joined) = (None, None, Arc::default());
     let store_settings = Arc::new(StoreSettings(settings.clone()));
-    let store_result = quorate_store::run(
-        store,
-        store_settings,
-        Box::new(|store: StoreLink| {
-            quorate_server::status::share_readiness(store.pages.clone());
-            joined = Arc::clone(&store.joined);
-            let orders = watch::Sender::new(None);
-            let gate = Arc::clone(&store.start_gate).try_lock_owned().expect("the gate is new");
-            let (id, wrong_address) = (rand::random::<u64>().max(1), Arc::clone(&wrong_address));
-            let node =
-                Arc::new(NodeContext { id, addresses, dir, member, settings, store, orders });
-            let (seat_node, (seat_running, seat_ended)) =
-                (Arc::clone(&node), oneshot::channel::<()>());
-            seat_thread =
-                Some(std::thread::Builder::new().name("placement".to_owned()).spawn(move || {
-                    let _running = seat_running;
-                    // Only now does this process hold the store's lock, which guards the whole directory.
-                    protect(seat_node.dir.path(), protection)?;
-                    seat_node.dir.save_settings(&saved_settings)?;
-                    seat::serve(&seat_node, init, &stopping)
-                }));
-            let (stop_etcd, etcd_stopping) = oneshot::channel::<()>();
-            let (mut etcd_ended, etcd_running) = oneshot::channel::<()>();
-            let security = Arc::clone(&node.store.security);
-            let joined = Arc::clone(&node.store.joined);
-            let store_id = Box::new(move || joined.get().map(|(id, _)| *id));
-            etcd_thread = etcd.map(|etcd| {
-                std::thread::Builder::new().name("etcd".to_owned()).spawn(move || {
-                    let _running = etcd_running;
-                    run_in_node(etcd, Some(security), store_id, etcd_stopping.map(drop).boxed())
-                })
-            });
-            let has_etcd = etcd_thread.is_some();
-            Box::pin(async move {
-                tokio::select! {
-                    () = etcd_ended.closed(), if has_etcd => {}
-                    () = shutdown => {}
-                    () = report::until_removed(&node) => {}
-                    Err(failure) = addresses::check(&node, gate) => drop(wrong_address.set(failure)),
-                    _ = seat_ended => {}
-                }
-                drop(stop_etcd);
-                etcd_ended.closed().await;
+    let store_result = quorate_store::run(store, store_settings, |store: StoreLink| {
+        quorate_server::status::share_readiness(store.pages.clone());
+        joined = Arc::clone(&store.joined);
+        let orders = watch::Sender::new(None);
+        let gate = Arc::clone(&store.start_gate).try_lock_owned().expect("the gate is new");
+        let (id, wrong_address) = (rand::random::<u64>().max(1), Arc::clone(&wrong_address));
+        let node = Arc::new(NodeContext { id, addresses, dir, member, settings, store, orders });
+        let (seat_node, (seat_running, seat_ended)) = (Arc::clone(&node), oneshot::channel::<()>());
+        seat_thread =
+            Some(std::thread::Builder::new().name("placement".to_owned()).spawn(move || {
+                let _running = seat_running;
+                // Only now does this process hold the store's lock, which guards the whole directory.
+                protect(seat_node.dir.path(), protection)?;
+                seat_node.dir.save_settings(&saved_settings)?;
+                seat::serve(&seat_node, init, &stopping)
+            }));
+        let (stop_etcd, etcd_stopping) = oneshot::channel::<()>();
+        let (mut etcd_ended, etcd_running) = oneshot::channel::<()>();
+        let security = Arc::clone(&node.store.security);
+        let joined = Arc::clone(&node.store.joined);
+        let store_id = Box::new(move || joined.get().map(|(id, _)| *id));
+        etcd_thread = etcd.map(|etcd| {
+            std::thread::Builder::new().name("etcd".to_owned()).spawn(move || {
+                let _running = etcd_running;
+                run_in_node(etcd, Some(security), store_id, etcd_stopping.map(drop).boxed())
             })
-        }),
-    );
+        });
+        let has_etcd = etcd_thread.is_some();
+        Box::pin(async move {
+            tokio::select! {
+                () = etcd_ended.closed(), if has_etcd => {}
+                () = shutdown => {}
+                () = report::until_removed(&node) => {}
+                Err(failure) = addresses::check(&node, gate) => drop(wrong_address.set(failure)),
+                _ = seat_ended => {}
+            }
+            drop(stop_etcd);
+            etcd_ended.closed().await;
+        })
+    });
     stop_seat.send_replace(true);
     match store_result {
         Ok(()) => {}

@@ -2,9 +2,9 @@
 //! placement members. They can then refuse an older copy of its data directory, even if no store
 //! that saw the writes missing from that copy is running.
 //!
-//! Every member is called directly and keeps its own records. A member that is down cannot check the
-//! directory, and the store proceeds without it. The calls
-//! also test the link to each member, for `quorate status`.
+//! Every member is called directly and keeps its own records. A member that is down cannot check
+//! the directory, and the store proceeds without it. The calls also test the link to each member,
+//! for `quorate status`.
 
 use std::collections::BTreeSet;
 use std::future::pending;

@@ -90,6 +90,14 @@ type Shutdown = Pin<Box<dyn Future<Output = ()> + Send>>;
 pub fn run(
     config: StoreConfig,
     source: Arc<dyn ConfigSource<StoreConfig>>,
+    on_open: impl FnOnce(StoreLink) -> Shutdown,
+) -> Result<(), StoreError> {
+    start(config, source, Box::new(on_open))
+}
+
+fn start(
+    config: StoreConfig,
+    source: Arc<dyn ConfigSource<StoreConfig>>,
     on_open: Box<dyn FnOnce(StoreLink) -> Shutdown + '_>,
 ) -> Result<(), StoreError> {
     config.check().map_err(StoreError::Config)?;
