@@ -9,6 +9,7 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use quorate_proto::access::{Requirement, rpc_requirement};
 use quorate_proto::forwarding::{FORWARD_TO, FORWARDED};
+use quorate_proto::version::FLOOR_VERSION;
 use quorate_server::forward::{ForwardingPolicy, Upstream, Upstreams, take_target};
 use quorate_server::listen::Caller;
 use quorate_server::security::require;
@@ -99,6 +100,10 @@ impl MemberForwarding {
     /// Returns the slot of the member or store at `address`, if calls may be relayed to it.
     fn slot_of(&self, address: &str) -> Result<u64, Status> {
         let state = self.service_context.state.read();
+        // Until then the target may run a release that would authorize the relay, not the caller.
+        if state.cluster().is_none_or(|cluster| cluster.version < FLOOR_VERSION) {
+            return Err(Status::failed_precondition("cannot forward: this member is starting"));
+        }
         let member = self.service_context.local.members(&state).find(|it| it.address == address);
         let store = || {
             let mut stores = state.stores().values().filter(|it| it.address == address);
