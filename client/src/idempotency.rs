@@ -2,8 +2,8 @@
 //!
 //! Regions deduplicate writes by the ids that they have applied
 //! (`docs/design/feeds.md#the-journal`). Each id also acknowledges the client's earlier completed
-//! writes, so that regions can discard their records. If the cluster version is too old for ids, a
-//! write is sent without one and at most once.
+//! writes, so that regions can discard their records. If a store cannot check an id's age, a write
+//! is sent without one and at most once. This is not a stable API.
 
 use std::{
     collections::BTreeSet,
@@ -17,18 +17,16 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_proto::wire::raw::OperationId;
+use quorate_proto::wire::tikvpb::OnceRequest;
 use quorate_proto::wire::tikvpb::batch_commands_request::Request;
-use quorate_proto::wire::tikvpb::batch_commands_request::request::{
-    Cmd as PublicCmd, Cmd as RequestCmd,
-};
-use quorate_proto::wire::tikvpb::{self as public, OnceRequest};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use crate::transport::io::Io;
 
 /// Number of later writes after which an unfinished write is treated as acknowledged. Without this
 /// limit, a stuck write would force regions to keep the ids of all later writes.
 const WINDOW: u64 = 500_000;
-/// How long writes omit ids after a store has reported that it does not support them.
+/// How long writes omit ids after a store has reported that it cannot check them.
 const SUSPEND_DURATION: Duration = Duration::from_secs(1);
 
 /// Assigns sequence numbers to the writes of one client. It does no IO.
@@ -78,13 +76,7 @@ pub fn named(name: &str, fingerprint: u64) -> OperationId {
 }
 
 /// Wraps a write request with its operation id.
-pub fn wrap(id: &OperationId, write: PublicCmd) -> PublicCmd {
-    let write = Some(Box::new(public::batch_commands_request::Request { cmd: Some(write) }));
-    PublicCmd::Once(Box::new(public::OnceRequest { id: Some(id.clone()), write }))
-}
-
-/// Like [`wrap`], for the internal request type.
-pub(crate) fn with_id(id: &OperationId, write: RequestCmd) -> RequestCmd {
+pub fn wrap(id: &OperationId, write: RequestCmd) -> RequestCmd {
     let write = Some(Box::new(Request { cmd: Some(write) }));
     RequestCmd::Once(Box::new(OnceRequest { id: Some(id.clone()), write }))
 }

@@ -64,9 +64,9 @@
 //! | `txn` | [`Transaction`]: Percolator transactions, at either level of [`Isolation`] |
 //! | `raw` | operations on raw keys, and [`Operation`], a write with a user-chosen idempotency key |
 //! | `dispatch` | [`Client`], and the retry loop of one operation on one region |
-//! | [`idempotency`] | the operation ids that make retried writes idempotent |
+//! | `idempotency` | the operation ids that make retried writes idempotent |
 //! | `transport` | batched streams to stores, and the IO boundary that the simulator replaces |
-//! | [`router`] | the route cache, which maps keys to regions and leaders |
+//! | `router` | the route cache, which maps keys to regions and leaders |
 //! | [`placement`] | the client of placement (TiKV's PD), with leader discovery |
 //! | `connection` | detection of unresponsive servers, and connections through relays |
 //! | `base` | errors, options, limits and key ranges |
@@ -83,10 +83,12 @@ pub mod connection;
 mod dispatch;
 #[doc(hidden)]
 pub mod history;
+#[doc(hidden)]
 pub mod idempotency;
 pub mod placement;
 mod raw;
 mod raw_kv;
+#[doc(hidden)]
 pub mod router;
 #[doc(hidden)]
 pub mod simulation;
@@ -101,7 +103,7 @@ pub use base::deletion::sparing_etcd;
 pub use base::error::{Error, Result};
 #[doc(hidden)]
 pub use base::on_behalf::OnBehalf;
-pub use base::options::{ClientOptions, Isolation, ReadFrom, ReadOptions};
+pub use base::options::{ClientOptions, Isolation, ReadFrom};
 pub use base::range::{IntoKeyRange, only, prefix};
 pub use dispatch::client::{Client, KvPair, RegionRoute};
 #[doc(hidden)]
@@ -124,18 +126,6 @@ pub use txn::{
 #[doc(hidden)]
 pub use txn::{PreparedTxn, Secondary};
 pub use watch::{Revision, WatchEvent, Watcher};
-
-/// The former name of [`watch`].
-#[deprecated(since = "0.1.1", note = "renamed to `watch`")]
-pub mod feed {
-    pub use crate::watch::{Cursors, Revision, WatchEvent, Watcher};
-}
-
-/// The former name of [`idempotency`].
-#[deprecated(since = "0.1.1", note = "renamed to `idempotency`")]
-pub mod once {
-    pub use crate::idempotency::{WriteSession, named, wrap};
-}
 
 /// Runs the code in the manual as doc tests.
 #[cfg(doctest)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::join_all;
-use quorate_client::{OperationStatus, ReadOptions, Swap, WatchEvent, Watcher, prefix};
+use quorate_client::{OperationStatus, ReadFrom, Swap, WatchEvent, Watcher, prefix};
 use quorate_test_support::{Cluster, ClusterShape, eventually};
 
 use crate::RECOVERY_TIMEOUT;
@@ -63,7 +63,7 @@ async fn each_increment_applies_once_and_is_watched_once() {
         WatchEvent::Put { key: "n".into(), value: "brief".into() }
     );
     assert_eq!(next(&mut watcher).await, WatchEvent::Expire { key: "n".into() });
-    assert_eq!(client.get_with("n", ReadOptions::follower()).await.unwrap(), None);
+    assert_eq!(client.with_consistency(ReadFrom::Follower).get("n").await.unwrap(), None);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

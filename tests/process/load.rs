@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_client::{Client, Error, ReadOptions};
+use quorate_client::{Client, Error, ReadFrom};
 use quorate_test_support::{eventually, key_prefixes};
 use quorate_tests::linearize::history::Recorder;
 use quorate_tests::linearize::kv::KeyedInput;
@@ -157,10 +157,9 @@ async fn contend(shared: Arc<TestLoadShared>, client: Client, number: u64) {
         let pending = shared.recorder.invoke(number, KeyedInput::new(key.clone(), input.clone()));
         let response = match input {
             KvInput::Get => {
-                let from =
-                    if turn % 3 == 0 { ReadOptions::follower() } else { ReadOptions::default() };
-                let value =
-                    assert_completes("get", &key.clone().into(), client.get_with(key, from)).await;
+                let from = if turn % 3 == 0 { ReadFrom::Follower } else { ReadFrom::Leader };
+                let reader = client.with_consistency(from);
+                let value = assert_completes("get", &key.clone().into(), reader.get(key)).await;
                 value.map(|value| KvOutput::Value(value.map(|value| value.to_vec())))
             }
             KvInput::Put(value) => {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, ClientOptions, Error, ReadOptions};
+use quorate_client::{Client, ClientOptions, Error, ReadFrom};
 use quorate_proto::StoreId;
 use quorate_test_support::{Cluster, ClusterShape, eventually};
 
@@ -45,8 +45,8 @@ async fn without_a_quorum_writes_fail_fast_and_stale_reads_succeed() {
     // Stale reads still work.
     let output = cluster.quorate(&["kv", "get", "k", "--read", "stale:3600000"]).with_code(0);
     assert!(["1", "2"].contains(&output.stdout.trim()), "{}", output.stdout);
-    let hour = ReadOptions::stale(Duration::from_secs(3_600));
-    assert!(client.get_with("k", hour).await.unwrap().is_some());
+    let hour = ReadFrom::Stale(Duration::from_secs(3_600));
+    assert!(client.with_consistency(hour).get("k").await.unwrap().is_some());
 
     // One more store restores the quorum.
     cluster.stores[killed[0]].start();

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorate_client::{Client, ReadOptions};
+use quorate_client::{Client, ReadFrom};
 use quorate_test_support::{Cluster, ClusterShape, eventually};
 
 use crate::RECOVERY_TIMEOUT;
@@ -49,9 +49,9 @@ async fn read(
     bound: Duration,
 ) -> Result<u64, String> {
     let started_at = Instant::now();
-    let options =
-        ReadOptions { deadline: Some(Duration::from_secs(3)), ..ReadOptions::stale(bound) };
-    let value = client.get_with("k", options).await.map_err(|error| error.to_string())?;
+    let client = client.with_deadline(Duration::from_secs(3));
+    let reader = client.with_consistency(ReadFrom::Stale(bound));
+    let value = reader.get("k").await.map_err(|error| error.to_string())?;
     let text = value.map_or(String::new(), |value| String::from_utf8(value.to_vec()).unwrap());
     let number = text.parse().unwrap_or(0);
     let min = started_at.checked_sub(bound).map_or(0, |then| written.before(then));

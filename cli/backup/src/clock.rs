@@ -21,7 +21,7 @@ impl ClockLead {
     /// Asks placement's leader. Returns `None` if it does not respond.
     pub async fn measure(placement: &PlacementClient) -> Option<Self> {
         let sent_ms = wall_ms();
-        let clock = placement.clock().await.ok()??;
+        let clock = placement.clock().await.ok()?;
         // Of the local times during the call, take the nearest, so that a delay is not counted.
         let client_ms = clock.placement_ms.max(sent_ms).min(wall_ms());
         let ahead_of = |other_ms| clock.placement_ms.wrapping_sub(other_ms).cast_signed();

@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn every_cause_has_its_category() {
         let other = || "other".to_owned();
-        let too_low = || reason::version_too_low("transactions need", Feature::Transactions);
+        let too_low = || reason::version_too_low("checksums need", Feature::HashedChecksums);
         for (error, category) in [
             (timeout(other()), ErrorCategory::Timeout),
             (Error::Unavailable { what: other(), last: other() }, ErrorCategory::Unavailable),

@@ -112,29 +112,3 @@ pub enum ReadFrom {
     /// tried. Within the bound, stale reads also work while a region has lost its quorum.
     Stale(Duration),
 }
-
-/// The options of one read.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct ReadOptions {
-    /// The replica that serves the read.
-    pub from: ReadFrom,
-    /// Overrides [`ClientOptions::deadline`].
-    pub deadline: Option<Duration>,
-}
-
-impl ReadOptions {
-    /// Returns options for reads from replicas other than the leader.
-    pub fn follower() -> Self {
-        Self { from: ReadFrom::Follower, deadline: None }
-    }
-
-    /// Returns options for reads from any replica that is at most `bound` stale.
-    pub fn stale(bound: Duration) -> Self {
-        Self { from: ReadFrom::Stale(bound), deadline: None }
-    }
-
-    /// Returns options for reads from learners.
-    pub fn learner() -> Self {
-        Self { from: ReadFrom::Learner, deadline: None }
-    }
-}

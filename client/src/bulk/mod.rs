@@ -92,7 +92,7 @@ impl BulkScan {
         let (inner, mut pairs) = (&self.client.inner, Vec::new());
         if !inner
             .read_next_page(
-                &mut inner.read_retry_state("scan", inner.read_options),
+                &mut inner.read_retry_state("scan", inner.read_from),
                 paging,
                 &mut pairs,
             )
@@ -130,7 +130,7 @@ impl Client {
     #[doc(hidden)]
     pub async fn scan_records(&self, range: KeyRange, limit: usize) -> Result<Vec<BulkRecord>> {
         let scan = expiry_scan(range, limit);
-        split_expiries(self.inner.scan("scan", scan, self.inner.read_options).await?)
+        split_expiries(self.inner.scan("scan", scan).await?)
     }
 
     /// Writes raw keys with their expiry times, and returns the number of records that were skipped

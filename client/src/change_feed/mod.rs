@@ -131,7 +131,7 @@ pub struct KeyChange {
     /// The value before the commit. `None` if there was none, or without
     /// [`FeedOptions::previous_values`].
     pub previous: Option<Bytes>,
-    /// The commit timestamp of `previous`. Stores before 0.1.4 do not report it.
+    /// The commit timestamp of `previous`.
     pub previous_commit_ts: Option<Timestamp>,
     /// The start timestamp, which identifies the transaction.
     pub start_ts: Timestamp,

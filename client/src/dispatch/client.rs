@@ -30,7 +30,7 @@ use crate::{
         error::{Error, Result},
         limits::{TxnLimits, check_bound},
         on_behalf::OnBehalf,
-        options::{ClientOptions, Isolation, ReadFrom, ReadOptions},
+        options::{ClientOptions, Isolation, ReadFrom},
     },
     idempotency::OperationIdIssuer,
     placement::{PlacementClient, PlacementOptions},
@@ -63,8 +63,6 @@ const MAX_POLLS: usize = 2_048;
 /// Calls are retried until their deadline. Each write carries an operation id, so it is applied
 /// **once** however often it is sent. If a write was sent and the deadline passes without a
 /// response, it fails with [`Error::Undetermined`]: it may have been applied, or may still be.
-/// Below `cluster_version` 8 there are no operation ids, and a write fails that way as soon as its
-/// response is lost.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
@@ -74,7 +72,7 @@ impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client")
             .field("options", &self.inner.options)
-            .field("read_from", &self.inner.read_options.from)
+            .field("read_from", &self.inner.read_from)
             .field("isolation", &self.inner.isolation)
             .finish_non_exhaustive()
     }
@@ -95,8 +93,8 @@ pub struct RegionRoute {
 #[derive(Clone)]
 pub(crate) struct Inner {
     pub(crate) options: ClientOptions,
-    /// Default options of reads.
-    pub(crate) read_options: ReadOptions,
+    /// See [`Client::with_consistency`].
+    pub(crate) read_from: ReadFrom,
     /// See [`Client::until`].
     pub(crate) end: Option<Instant>,
     pub(crate) on_behalf: OnBehalf,
@@ -172,13 +170,8 @@ impl Inner {
     }
 
     /// Returns the retry state for a raw read that starts now.
-    pub(crate) fn read_retry_state(
-        &self,
-        operation: &'static str,
-        options: ReadOptions,
-    ) -> RetryState {
-        let deadline = options.deadline.unwrap_or(self.options.deadline);
-        RetryState::new(operation, OperationKind::Read(options.from), deadline, self.io.now())
+    pub(crate) fn read_retry_state(&self, operation: &'static str, from: ReadFrom) -> RetryState {
+        RetryState::new(operation, OperationKind::Read(from), self.options.deadline, self.io.now())
             .until(self.end)
     }
 
@@ -272,7 +265,7 @@ impl Client {
                 poll_permits: Semaphore::new((options.max_in_flight / 2).clamp(1, MAX_POLLS))
                     .into(),
                 options,
-                read_options: ReadOptions::default(),
+                read_from: ReadFrom::default(),
                 end: None,
                 on_behalf: OnBehalf::default(),
                 ignores_quotas: false,
@@ -352,10 +345,10 @@ impl Client {
         self.clone_with(|inner| inner.expects_mismatch = true)
     }
 
-    /// Returns a clone whose raw reads go, by default, to the replicas that `from` selects.
+    /// Returns a clone whose raw reads go to the replicas that `from` selects.
     #[must_use]
     pub fn with_consistency(&self, from: ReadFrom) -> Client {
-        self.clone_with(|inner| inner.read_options.from = from)
+        self.clone_with(|inner| inner.read_from = from)
     }
 
     /// Returns a clone whose transactions have this isolation level. The default is
@@ -392,8 +385,6 @@ impl Client {
     /// Returns a clone whose commit timestamps are multiples of 2^`shift`. No two aligned commits
     /// share a timestamp, so `timestamp >> shift` is a short, unique version number. A timestamp
     /// from after such a commit still sees it when rounded down. A `shift` of 0 turns this off.
-    ///
-    /// Below `cluster_version` 15, such commits may be refused.
     ///
     /// # Errors
     /// [`Error::InvalidArgument`] if `shift` exceeds 11.
@@ -459,7 +450,7 @@ impl Client {
     pub async fn locate<K>(&self, key: impl IntoBytes<K>) -> Result<RegionRoute> {
         let key = key.into_owned_bytes();
         check_bound(&key)?;
-        let mut attempt = self.inner.read_retry_state("locate", ReadOptions::default());
+        let mut attempt = self.inner.read_retry_state("locate", ReadFrom::Leader);
         let (region, leader) = self.inner.find_leader(&mut attempt, key).await?;
         let address = self.inner.io.directory().address(leader.store).await;
         let address = address

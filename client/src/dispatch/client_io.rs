@@ -74,8 +74,7 @@ impl<'a> ClientIo<'a> {
     }
 
     /// Returns the end of the last block of timestamps that this client knows of. No commit with
-    /// the largest alignment lies between that and any timestamp that the client has received. From
-    /// `cluster_version` 19, that holds for every alignment of at least 2⁷.
+    /// an alignment of at least 2⁷ lies between that and any timestamp that the client has received.
     pub fn last_block(self) -> Timestamp {
         Timestamp::from_u64(match &self.0.inner.io {
             Io::Network { placement, .. } => placement.last_block(),

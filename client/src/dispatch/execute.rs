@@ -2,7 +2,7 @@
 //!
 //! A request that was **definitely rejected** or never sent is retried on a corrected route until
 //! the deadline. A **read** is retried after any failure. So is a **write** that has an operation
-//! id ([`idempotency`](crate::idempotency)). A write that never gets a response fails with
+//! id ([`idempotency`]). A write that never gets a response fails with
 //! [`Error::Undetermined`], immediately if it has no id. A **transactional** request is retried
 //! like a read, because stores deduplicate it by its start timestamp.
 
@@ -13,11 +13,10 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use quorate_proto::version::Feature;
 use quorate_proto::wire::kvrpcpb;
 use quorate_proto::wire::raw::OperationId;
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_proto::{Peer, Region, Role, StoreId, reason};
+use quorate_proto::{Peer, Region, Role, StoreId};
 use tracing::{debug_span, trace};
 
 use super::client::Inner;
@@ -89,8 +88,6 @@ pub(crate) struct RetryState {
     pub(crate) operation_id: Option<OperationIdGuard>,
     /// The id derived from the idempotency key (operation name) that the user gave the write.
     pub(crate) named_operation_id: Option<Box<OperationId>>,
-    /// The feature that a store lacks if it does not know this request.
-    pub(crate) feature: Option<Feature>,
     /// Why the last attempt failed.
     pub(crate) last_error: String,
 }
@@ -120,7 +117,6 @@ impl RetryState {
             not_ready_attempts: 0,
             operation_id: None,
             named_operation_id: None,
-            feature: None,
             last_error: String::new(),
         }
     }
@@ -166,8 +162,7 @@ impl RetryState {
     }
 
     /// Converts a store's error message to an [`Error`]. The refusal of a retry does not prove that
-    /// an earlier attempt failed too: a role may have been revoked since, or a new leader may not
-    /// know the current cluster version yet.
+    /// an earlier attempt failed too: a role may have been revoked since.
     fn store_error(&mut self, reason: String) -> Error {
         self.last_error.clone_from(&reason);
         self.final_error(Error::Refused { operation: self.operation, reason })
@@ -321,7 +316,7 @@ impl Inner {
                     self.operation_ids.issue(attempt.named_operation_id.as_deref(), self.io.now());
             }
             let request = match &attempt.operation_id {
-                Some(operation_id) => idempotency::with_id(&operation_id.id, request),
+                Some(operation_id) => idempotency::wrap(&operation_id.id, request),
                 None => request,
             };
             let latency_timer = (mode != RequestMode::Leader)
@@ -351,19 +346,9 @@ impl Inner {
                     Box::pin(self.on_region_error(attempt, &route, peer, mode, *refusal)).await?;
                 }
                 Outcome::Response(StoreResponse::Unsupported) => {
-                    let has_own_id =
-                        attempt.operation_id.is_some() && attempt.named_operation_id.is_none();
-                    let refusal = match attempt.feature {
-                        Some(feature) => RegionError::Permanent(reason::version_too_low(
-                            "this request needs",
-                            feature,
-                        )),
-                        None if has_own_id => RegionError::NoOperationIds,
-                        None => RegionError::Permanent(format!(
-                            "{} does not support this request: upgrade the cluster",
-                            peer.store
-                        )),
-                    };
+                    let store = peer.store;
+                    let refusal =
+                        RegionError::Permanent(format!("{store} does not support this request"));
                     Box::pin(self.on_region_error(attempt, &route, peer, mode, refusal)).await?;
                 }
                 Outcome::Response(response) => {

@@ -138,7 +138,7 @@ fn a_lost_quorum_fails_within_4_s() {
 }
 
 fn no_quorum(silent_store_ids: Vec<u64>) -> Reply {
-    let message = "no quorum. If they are lost permanently, see `quorate recover plan`".to_owned();
+    let message = "no quorum".to_owned();
     let mut error = errorpb::Error { message, ..Default::default() };
     error.no_quorum.get_or_insert_default().silent_store_ids = silent_store_ids;
     refusal(error)
@@ -162,7 +162,7 @@ fn an_isolated_store_is_left_although_placement_names_it() {
 
 #[test]
 fn a_refusal_after_a_lost_attempt_is_undetermined() {
-    for reason in ["this write requires cluster_version 11", "shop lacks the role write"] {
+    for reason in ["quota exceeded", "shop lacks the role write"] {
         let refused =
             move || Ok(kvrpcpb::RawPutResponse { region_error: None, error: reason.to_owned() });
         assert!(matches!(put(move |_, _| refused()).0, Err(Error::Refused { .. })));

@@ -9,9 +9,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
-use quorate_proto::version::Feature;
-use quorate_proto::{Peer, Region, key, reason};
+use futures::future::{BoxFuture, try_join};
+use quorate_proto::{Peer, Region, key};
 use tracing::debug;
 
 use super::{
@@ -157,11 +156,6 @@ impl Inner {
             RegionError::OperationIdOutOfWindow(time_ms) => {
                 self.operation_ids.set_time(time_ms, self.io.now());
                 attempt.drop_operation_id()?
-            }
-            RegionError::NoOperationIds if attempt.named_operation_id.is_some() => {
-                let reason =
-                    reason::version_too_low("named operations need", Feature::RawExtensions);
-                return Err(Error::Refused { operation: attempt.operation, reason });
             }
             RegionError::NoOperationIds => {
                 self.operation_ids.suspend(self.io.now());
@@ -391,7 +385,10 @@ impl Inner {
         if let Some(route) = self.cached_route(keys, lookup) {
             return Ok(Some(route));
         }
-        let found = self.find_regions(lookup, keys, attempt.deadline).await?;
+        // Every request needs a route, so none is sent before this check has passed.
+        let floor = self.io.check_floor(attempt.operation, attempt.deadline);
+        let ((), found) =
+            try_join(floor, self.find_regions(lookup, keys, attempt.deadline)).await?;
         let mut router = self.routers.for_mode(keys).write();
         for info in found {
             let leader = info.leader.map(|peer| peer.id);

@@ -38,20 +38,6 @@ impl PlacementClient {
         self.core.call("list_regions", self.deadline(), call).await
     }
 
-    /// Like [`Self::list_regions`], with all fields of each region. This is not a stable API.
-    #[doc(hidden)]
-    pub async fn full_list_regions(
-        &self,
-        request: wire::ListRegionsRequest,
-    ) -> Result<quorate_proto::wire::placement::ListRegionsResponse> {
-        let call = |channel| {
-            let request = request.clone();
-            let admin = quorate_proto::wire::placement::admin_client::AdminClient::new(channel);
-            async move { admin.max_decoding_message_size(DECODE_BYTES).list_regions(request).await }
-        };
-        self.core.call("list_regions", self.deadline(), call).await
-    }
-
     /// Returns the read and write traffic by key for the last complete window of a few seconds, if
     /// that window began after `after_ms`.
     ///
@@ -135,12 +121,6 @@ impl PlacementClient {
         Ok(self.core.call("change member", self.deadline(), call).await?.partner_ids)
     }
 
-    /// The former name of [`Self::preview_member_change`].
-    #[deprecated(since = "0.1.1", note = "renamed to `preview_member_change`")]
-    pub async fn member_partners(&self, request: wire::ChangeMemberRequest) -> Result<Vec<u64>> {
-        self.preview_member_change(request).await
-    }
-
     /// Requests a change to a Raft group member, such as its promotion or removal. Returns the id
     /// of the operator that performs it, or 0 if none is needed.
     ///
@@ -156,13 +136,10 @@ impl PlacementClient {
     /// from all. Returns their number. Each is removed once its region's voters are healthy.
     ///
     /// # Errors
-    /// As [`Self::change_settings`]. Rejected before cluster version 17, or if the store is unknown.
+    /// As [`Self::change_settings`]. Rejected if the store is unknown.
     pub async fn prune_learners(&self, store: Option<quorate_proto::StoreId>) -> Result<u64> {
-        use quorate_proto::wire::placement::admin_client::AdminClient;
         let request = wire::PruneLearnersRequest { store_id: store.map_or(0, |store| store.0) };
-        let call = |channel: Link, request| async move {
-            AdminClient::new(channel).prune_learners(request).await
-        };
+        let call = |channel, request| async move { admin(channel).prune_learners(request).await };
         Ok(self.change("prune_learners", request, call).await?.learners)
     }
 
@@ -226,20 +203,6 @@ impl PlacementClient {
     /// As [`Self::join`].
     pub async fn events(&self, request: wire::EventsRequest) -> Result<Streaming<wire::Event>> {
         let call = |channel| async move { admin(channel).events(request).await };
-        self.core.call("events", self.deadline(), call).await
-    }
-
-    /// Like [`Self::events`], with all fields of each event. This is not a stable API.
-    #[doc(hidden)]
-    pub async fn full_events(
-        &self,
-        request: wire::EventsRequest,
-    ) -> Result<Streaming<quorate_proto::wire::placement::Event>> {
-        let call = |channel| async move {
-            quorate_proto::wire::placement::admin_client::AdminClient::new(channel)
-                .events(request)
-                .await
-        };
         self.core.call("events", self.deadline(), call).await
     }
 

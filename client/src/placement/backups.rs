@@ -6,16 +6,15 @@ use quorate_proto::wire::placement::{
     CheckRestoreRequest, ConfigurationRequest, ConfigurationResponse, CountMisplacedRequest,
     RestoreSettingsRequest,
 };
-use tonic::Response;
+use tonic::{Code, Response, Status};
 
 use super::PlacementClient;
 use super::calls::DECODE_BYTES;
-use super::history::empty_if_older;
 use crate::base::error::Result;
 use crate::connection::link::Link;
 
 impl PlacementClient {
-    /// Returns the configuration, or `None` if placement runs a release without this call.
+    /// Returns the configuration, or `None` if placement runs 0.1.8, which lacks this call.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -26,12 +25,12 @@ impl PlacementClient {
     ) -> Result<Option<ConfigurationResponse>> {
         let call = |channel| async move {
             let response = backups(channel).configuration(request).await;
-            response.map(|it| Response::new(Some(it.into_inner()))).or_else(empty_if_older)
+            response.map(|it| Response::new(Some(it.into_inner()))).or_else(empty_if_unknown)
         };
         self.core.call("configuration", self.deadline(), call).await
     }
 
-    /// Checks a restore. Returns false if placement runs a release without this call.
+    /// Checks a restore. Returns false if placement runs 0.1.8, which lacks this call.
     ///
     /// # Errors
     /// As [`Self::join`]. Rejected if the configuration must not be restored into this cluster.
@@ -39,7 +38,7 @@ impl PlacementClient {
     pub async fn check_restore(&self, request: &CheckRestoreRequest) -> Result<bool> {
         let call = |channel| async move {
             let response = backups(channel).check_restore(request.clone()).await;
-            response.map(|_| Response::new(true)).or_else(empty_if_older)
+            response.map(|_| Response::new(true)).or_else(empty_if_unknown)
         };
         self.core.call("check_restore", self.deadline(), call).await
     }
@@ -66,6 +65,11 @@ impl PlacementClient {
         };
         Ok(self.core.call("count_misplaced", self.deadline(), call).await?.regions)
     }
+}
+
+/// Returns an empty response if placement runs 0.1.8, which lacks this service.
+fn empty_if_unknown<T: Default>(status: Status) -> Result<Response<T>, Status> {
+    if status.code() == Code::Unimplemented { Ok(Response::new(T::default())) } else { Err(status) }
 }
 
 fn backups(channel: Link) -> BackupsClient<Link> {

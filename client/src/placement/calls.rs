@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use futures::Stream;
 use quorate_proto::metadata::MAX_WAIT_MS;
+use quorate_proto::wire::placement as wire;
 use quorate_proto::wire::placement::placement_client::PlacementClient as Wire;
-use quorate_proto::wire::{placement as internal, placement as wire};
 use quorate_proto::{Region, RegionId, StoreId};
 use tonic::Streaming;
 
@@ -44,20 +44,9 @@ impl PlacementClient {
         &self,
         reports: impl Stream<Item = wire::StoreReport> + Send + 'static,
     ) -> Result<Streaming<wire::StoreOrders>> {
-        let call = |channel| async move { admin(channel).heartbeat(reports).await };
-        self.core.call_once("heartbeat", call).await
-    }
-
-    /// Like [`Self::heartbeat`], with all fields of the messages. This is not a stable API.
-    #[doc(hidden)]
-    pub async fn store_heartbeat(
-        &self,
-        reports: impl Stream<Item = internal::StoreReport> + Send + 'static,
-    ) -> Result<Streaming<internal::StoreOrders>> {
         let call = |channel| async move {
             let reports = until_retired(&channel, reports);
-            let client = internal::placement_client::PlacementClient::new(channel);
-            client.max_decoding_message_size(DECODE_BYTES).heartbeat(reports).await
+            admin(channel).heartbeat(reports).await
         };
         self.core.call_once("heartbeat", call).await
     }

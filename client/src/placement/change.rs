@@ -1,8 +1,9 @@
 //! Sends an administrative change, and reports it as done, not done or unknown
 //! (`docs/design/placement.md#receipts`).
 //!
-//! All attempts carry one id, by which placement applies the change at most once. If the cluster is
-//! too old for ids, no attempt follows one that may have had an effect.
+//! All attempts carry one id, by which placement applies the change at most once. Below cluster
+//! version 13, 0.1.8 has no ids, but must accept the change that raises its version. No attempt
+//! then follows one that may have had an effect.
 
 use std::error::Error as _;
 use std::time::Duration;
@@ -64,12 +65,7 @@ impl PlacementClient {
         let begin = |channel| async move {
             AdminClient::new(channel).begin_change(BeginChangeRequest {}).await
         };
-        let after = match self.core.call(operation, deadline, begin).await {
-            Ok(response) => response.last_receipt,
-            // An older release does not know the call.
-            Err(Error::Refused { .. }) => None,
-            Err(error) => return Err(error),
-        };
+        let after = self.core.call(operation, deadline, begin).await?.last_receipt;
         let id = after.map(|after| ChangeId { after, nonce: entropy::random() });
         let timeout = if id.is_some() { timeout } else { self.core.options().deadline };
         let open = &Mutex::new(OpenAttempts::default());

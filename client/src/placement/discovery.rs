@@ -12,8 +12,9 @@ use futures::{
     stream::FuturesUnordered,
 };
 use quorate_proto::identity::DEFAULT_NODE_PORT;
-use quorate_proto::metadata::KNOWN_MEMBERS;
-use quorate_proto::tls::{Dialer, is_handshake_failure};
+use quorate_proto::metadata::{self, CLUSTER_VERSION, KNOWN_MEMBERS};
+use quorate_proto::tls::is_handshake_failure;
+use quorate_proto::version::FLOOR_VERSION;
 use quorate_proto::wire::pdpb;
 use quorate_proto::wire::pdpb::pd_client::PdClient;
 use tonic::{
@@ -23,11 +24,11 @@ use tonic::{
         Service,
         http::{Request, Response},
     },
-    transport::{self, Channel},
+    transport,
 };
 use tracing::{info, warn};
 
-use super::{MEMBER_REFRESH_INTERVAL, PlacementClient, PlacementOptions, leader::LeaderClient};
+use super::{MEMBER_REFRESH_INTERVAL, leader::LeaderClient};
 use crate::{
     base::{
         backoff::{BackoffKind, RetryDelays},
@@ -71,30 +72,6 @@ fn owning_cluster(responses: &[(Arc<str>, pdpb::GetMembersResponse)]) -> Option<
     });
     let mut ids = owners.map(|(_, owner)| cluster_of(owner));
     ids.next().filter(|first| ids.all(|id| id == *first))
-}
-
-impl PlacementClient {
-    /// Returns true if only a minority of the members responds at `endpoints`, and none of them
-    /// knows a leader. Takes at most half a second.
-    #[doc(hidden)]
-    pub async fn is_leaderless(dialer: Dialer, endpoints: &[String]) -> bool {
-        let Ok(client) = LeaderClient::new(endpoints, PlacementOptions::default(), dialer) else {
-            return false;
-        };
-        let deadline = Instant::now() + GET_MEMBERS_TIMEOUT / 2;
-        let channels: Vec<Channel> = client.channels.lock().values().cloned().collect();
-        let mut responses: FuturesUnordered<_> =
-            channels.into_iter().map(|channel| get_members(channel, deadline)).collect();
-        let (mut responding, mut members) = (0, 0);
-        while let Some(response) = responses.next().await {
-            let Ok(response) = response else { continue };
-            if response.leader.as_ref().and_then(address_of).is_some() {
-                return false;
-            }
-            (responding, members) = (responding + 1, members.max(response.members.len()));
-        }
-        (1..=members / 2).contains(&responding)
-    }
 }
 
 impl LeaderClient {
@@ -153,7 +130,7 @@ impl LeaderClient {
         let dialer = &dialer;
         let ask = |socket: SocketAddr| async move {
             let channel = dialer.dial(&socket.to_string()).await.ok()?;
-            let members = get_members(channel, deadline).await.ok()?;
+            let members = get_members(channel, deadline).await.ok()?.into_inner();
             let found = cluster_of(&members);
             let is_wanted = found != 0 && [0, found].contains(&self.cluster_id());
             is_wanted.then(|| self.update_members(&members))
@@ -170,7 +147,8 @@ impl LeaderClient {
             let call = get_members(self.channel(address).ok()?, deadline);
             let address = Arc::<str>::from(address.as_str());
             calls.push(async move {
-                Some((address, call.await.ok().filter(|it| cluster_of(it) != 0)?))
+                let members = call.await.ok()?.into_inner();
+                (cluster_of(&members) != 0).then_some((address, members))
             });
         }
         let responses: Vec<_> = join_all(calls).await.into_iter().flatten().collect();
@@ -179,6 +157,7 @@ impl LeaderClient {
         let (address, _) = responses.iter().find(|(_, it)| cluster_of(it) != owner)?;
         warn!(%address, "ignoring another cluster at the address of a placement member");
         self.cluster_id.store(owner, Ordering::Relaxed);
+        self.has_reached_floor.store(false, Ordering::Relaxed);
         self.leader.send_replace(None);
         Some(())
     }
@@ -246,6 +225,7 @@ impl LeaderClient {
                 wrong_cluster = Some(error);
                 continue;
             }
+            let members = members.into_inner();
             let is_alone = members.members.len() == 1;
             if cluster_of(&members) == 0
                 && members.leader.is_none()
@@ -303,8 +283,7 @@ impl LeaderClient {
 
     /// Keeps the member list current. Rediscovers the leader if it is unreachable. Never returns.
     ///
-    /// The leader holds each call until its list differs from the client's. An older release
-    /// responds at once, so it is polled.
+    /// The leader holds each call until its list differs from the client's.
     pub(super) async fn refresh_members(&self, leader: &Link) {
         loop {
             tokio::time::sleep(MEMBER_REFRESH_INTERVAL).await;
@@ -316,7 +295,7 @@ impl LeaderClient {
                 request.metadata_mut().insert(KNOWN_MEMBERS, known);
             }
             if let Ok(response) = PdClient::new(leader.passive()).get_members(request).await
-                && self.check_cluster(leader.target(), response.get_ref()).is_ok()
+                && self.check_cluster(leader.target(), &response).is_ok()
             {
                 self.update_members(response.get_ref());
             } else {
@@ -339,24 +318,28 @@ impl LeaderClient {
         }
     }
 
+    /// Checks that a response comes from this client's cluster, and records that cluster's version.
     pub(super) fn check_cluster(
         &self,
         address: &str,
-        response: &pdpb::GetMembersResponse,
+        response: &tonic::Response<pdpb::GetMembersResponse>,
     ) -> Result<()> {
-        let found = cluster_of(response);
+        let found = cluster_of(response.get_ref());
         if found == 0 {
             return Ok(());
         }
         let swapped =
             self.cluster_id.compare_exchange(0, found, Ordering::Relaxed, Ordering::Relaxed);
-        match swapped {
-            Ok(_) => Ok(()),
-            Err(expected) if expected == found => Ok(()),
-            Err(expected) => {
-                Err(Error::WrongCluster { address: address.to_owned(), expected, found })
-            }
+        if let Err(expected) = swapped
+            && expected != found
+        {
+            return Err(Error::WrongCluster { address: address.to_owned(), expected, found });
         }
+        let version = metadata::number(response.metadata(), CLUSTER_VERSION);
+        if version.is_some_and(|version| version >= FLOOR_VERSION.into()) {
+            self.has_reached_floor.store(true, Ordering::Relaxed);
+        }
+        Ok(())
     }
 }
 
@@ -383,7 +366,7 @@ fn is_rejection(status: &Status) -> bool {
 pub(super) fn get_members<S>(
     channel: S,
     deadline: Instant,
-) -> BoxFuture<'static, Result<pdpb::GetMembersResponse, Status>>
+) -> BoxFuture<'static, Result<tonic::Response<pdpb::GetMembersResponse>, Status>>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = transport::Error> + Send + 'static,
     S::Future: Send,
@@ -392,11 +375,8 @@ where
         let mut client = PdClient::new(channel);
         // The header is omitted because a new client does not know the cluster id yet.
         let call = client.get_members(pdpb::GetMembersRequest { header: None });
-        match tokio::time::timeout_at(deadline.into(), call).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(status),
-            Err(_) => Err(Status::deadline_exceeded("no response in time")),
-        }
+        let response = tokio::time::timeout_at(deadline.into(), call).await;
+        response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")))
     })
 }
 

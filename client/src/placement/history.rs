@@ -5,7 +5,6 @@ use quorate_proto::Tso;
 use quorate_proto::wire::placement::conditions_client::ConditionsClient;
 use quorate_proto::wire::placement::history_client::HistoryClient;
 use quorate_proto::wire::placement::{CheckFinding, ForkRequest, HistoryRequest, HistoryResponse};
-use tonic::{Code, Response, Status};
 
 use super::PlacementClient;
 use crate::base::error::Result;
@@ -19,9 +18,7 @@ impl PlacementClient {
     pub async fn history(&self, since: Tso) -> Result<HistoryResponse> {
         let request =
             HistoryRequest { cluster_id: self.cluster_id(), since_ms: since.physical_ms() };
-        let call = |channel| async move {
-            HistoryClient::new(channel).get(request).await.or_else(empty_if_older)
-        };
+        let call = |channel| async move { HistoryClient::new(channel).get(request).await };
         self.core.call("history", self.deadline(), call).await
     }
 
@@ -32,9 +29,7 @@ impl PlacementClient {
     #[doc(hidden)]
     pub async fn fork_history(&self) -> Result<()> {
         let request = ForkRequest { cluster_id: self.cluster_id() };
-        let call = |channel| async move {
-            HistoryClient::new(channel).fork(request).await.or_else(empty_if_older)
-        };
+        let call = |channel| async move { HistoryClient::new(channel).fork(request).await };
         self.core.call("fork_history", self.deadline(), call).await.map(drop)
     }
 
@@ -47,15 +42,8 @@ impl PlacementClient {
     pub async fn record_check(&self, finding: CheckFinding) -> Result<bool> {
         let call = |channel| {
             let request = CheckFinding { cluster_id: self.cluster_id(), ..finding.clone() };
-            async move {
-                ConditionsClient::new(channel).record_check(request).await.or_else(empty_if_older)
-            }
+            async move { ConditionsClient::new(channel).record_check(request).await }
         };
         Ok(self.core.call("record_check", self.deadline(), call).await?.is_disputed)
     }
-}
-
-/// Returns an empty response if placement runs a release without the call.
-pub(super) fn empty_if_older<T: Default>(status: Status) -> Result<Response<T>, Status> {
-    if status.code() == Code::Unimplemented { Ok(Response::new(T::default())) } else { Err(status) }
 }

@@ -2,13 +2,10 @@
 
 use std::time::Duration;
 
-use quorate_proto::keyspace::DEFAULT_NAME;
 use quorate_proto::wire::placement::keyspaces_client::KeyspacesClient;
 use quorate_proto::wire::placement::{
     KeyspaceChange, KeyspaceChangeResponse, KeyspaceEntry, ListKeyspacesRequest,
-    ListKeyspacesResponse,
 };
-use tonic::{Code, Response};
 
 use super::PlacementClient;
 use super::calls::DECODE_BYTES;
@@ -26,15 +23,7 @@ impl PlacementClient {
     pub async fn keyspaces(&self) -> Result<Vec<KeyspaceEntry>> {
         let call = |channel| async move {
             let mut client = KeyspacesClient::new(channel).max_decoding_message_size(DECODE_BYTES);
-            match client.list(ListKeyspacesRequest {}).await {
-                // An older release has the default keyspace only.
-                Err(status) if status.code() == Code::Unimplemented => {
-                    let default_keyspace =
-                        KeyspaceEntry { name: DEFAULT_NAME.into(), ..Default::default() };
-                    Ok(Response::new(ListKeyspacesResponse { keyspaces: vec![default_keyspace] }))
-                }
-                response => response,
-            }
+            client.list(ListKeyspacesRequest {}).await
         };
         Ok(self.core.call("keyspaces", self.deadline(), call).await?.keyspaces)
     }
@@ -44,7 +33,7 @@ impl PlacementClient {
     /// # Errors
     /// As [`Self::change_settings`].
     /// [`Error::Refused`](crate::Error::Refused) if the name or the id is
-    /// invalid or taken, or if `cluster_version` is below 11.
+    /// invalid or taken.
     pub async fn change_keyspace(&self, change: &KeyspaceChange) -> Result<KeyspaceChangeResponse> {
         let call =
             |channel, request| async move { KeyspacesClient::new(channel).change(request).await };

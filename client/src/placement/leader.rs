@@ -5,7 +5,7 @@ use std::{
     future::Future,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -65,6 +65,8 @@ pub(super) struct LeaderClient {
     /// The most recently reported member addresses.
     pub(super) members: Mutex<Vec<String>>,
     pub(super) cluster_id: AtomicU64,
+    /// True once the cluster is known to serve at or above the floor. Its version never falls.
+    pub(super) has_reached_floor: AtomicBool,
 }
 
 impl LeaderClient {
@@ -91,6 +93,7 @@ impl LeaderClient {
             configured_endpoints: configured,
             members: Mutex::default(),
             cluster_id: AtomicU64::new(0),
+            has_reached_floor: AtomicBool::new(false),
         };
         for address in &core.configured_endpoints {
             core.channel(address)?;

@@ -31,6 +31,7 @@ mod classify;
 mod clock;
 mod config;
 mod discovery;
+mod floor;
 mod gc_holds;
 mod history;
 mod keyspaces;
@@ -56,10 +57,6 @@ pub use crate::connection::link::Link;
 
 /// Minimum interval between refreshes of the member list.
 pub const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(3);
-
-/// The former name of [`MEMBER_REFRESH_INTERVAL`].
-#[deprecated(since = "0.1.1", note = "renamed to `MEMBER_REFRESH_INTERVAL`")]
-pub const LEARN_EVERY: Duration = MEMBER_REFRESH_INTERVAL;
 
 /// The configuration of a [`PlacementClient`]. A duration of more than a year counts as a year.
 #[derive(Clone, Debug)]
@@ -250,16 +247,10 @@ impl PlacementClient {
     /// # Errors
     /// [`Error::Timeout`] if placement does not allocate one within the deadline.
     pub async fn timestamp(&self) -> Result<Timestamp> {
-        self.consecutive_timestamps(1).await
+        self.timestamp_block(1).await
     }
 
     /// Like [`Self::timestamp`], but returns the first of `count`. This is not a stable API.
-    #[doc(hidden)]
-    pub async fn consecutive_timestamps(&self, count: u8) -> Result<Timestamp> {
-        self.timestamp_block(count.into()).await
-    }
-
-    /// Like [`Self::consecutive_timestamps`], for larger counts. This is not a stable API.
     #[doc(hidden)]
     pub async fn timestamp_block(&self, count: u32) -> Result<Timestamp> {
         self.timestamps(count, false, self.core.options().deadline).await

@@ -1,18 +1,16 @@
-//! The calls by which nodes join, report, drain and are removed. They are not a stable API.
+//! The calls by which nodes join, report and drain. They are not a stable API.
 
 use quorate_proto::wire::placement::admin_client::AdminClient;
 use quorate_proto::wire::placement::nodes_client::NodesClient;
 use quorate_proto::wire::placement::{
-    CorrectRulesRequest, DrainStoreRequest, NodeOrders, NodeReport, ReachRequest,
-    RemoveStoreRequest, RuleWarning,
+    CorrectRulesRequest, DrainStoreRequest, NodeOrders, NodeReport, ReachRequest, RuleWarning,
 };
 
 use super::PlacementClient;
-use super::history::empty_if_older;
 use crate::base::error::Result;
 
 impl PlacementClient {
-    /// Reports a node to placement. A leader of a release without nodes gives no orders.
+    /// Reports a node to placement.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -20,13 +18,12 @@ impl PlacementClient {
     pub async fn report_node(&self, report: NodeReport) -> Result<NodeOrders> {
         let call = |channel| {
             let report = report.clone();
-            async move { NodesClient::new(channel).report(report).await.or_else(empty_if_older) }
+            async move { NodesClient::new(channel).report(report).await }
         };
         self.core.call("report_node", self.deadline(), call).await
     }
 
-    /// Returns why placement's leader cannot reach a node, if it cannot. A leader of an older
-    /// release does not try.
+    /// Returns why placement's leader cannot reach a node, if it cannot.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -34,7 +31,7 @@ impl PlacementClient {
     pub async fn reach_node(&self, request: ReachRequest) -> Result<Option<String>> {
         let call = |channel| {
             let request = request.clone();
-            async move { NodesClient::new(channel).reach(request).await.or_else(empty_if_older) }
+            async move { NodesClient::new(channel).reach(request).await }
         };
         // The leader waits for the node for longer than an ordinary attempt may take.
         let (timeout, deadline) = (self.core.options().deadline, self.deadline());
@@ -57,23 +54,12 @@ impl PlacementClient {
     /// warnings that this ends. Does not wait for the replicas to move.
     ///
     /// # Errors
-    /// As [`Self::change_settings`]. Rejected before cluster version 18.
+    /// As [`Self::change_settings`].
     #[doc(hidden)]
     pub async fn correct_rules(&self) -> Result<Vec<RuleWarning>> {
         let call = |channel, request| async move {
             AdminClient::new(channel).correct_rules(request).await
         };
         Ok(self.change("correct_rules", CorrectRulesRequest {}, call).await?.corrected)
-    }
-
-    /// Like [`Self::remove_store`], with all fields of the request.
-    ///
-    /// # Errors
-    /// As [`Self::remove_store`].
-    #[doc(hidden)]
-    pub async fn remove_node(&self, request: RemoveStoreRequest) -> Result<u64> {
-        let call =
-            |channel, request| async move { AdminClient::new(channel).remove_store(request).await };
-        Ok(self.change("remove_store", request, call).await?.replicas)
     }
 }

@@ -4,7 +4,6 @@ use quorate_proto::wire::access::passwords_client::PasswordsClient;
 use quorate_proto::wire::access::{Password, PasswordChange, PasswordList, PasswordsRequest};
 
 use super::PlacementClient;
-use super::history::empty_if_older;
 use crate::base::error::Result;
 
 impl PlacementClient {
@@ -16,7 +15,7 @@ impl PlacementClient {
     pub async fn passwords(&self, known_revision: u64) -> Result<PasswordList> {
         let call = |channel| async move {
             let request = PasswordsRequest { known_revision };
-            PasswordsClient::new(channel).list(request).await.or_else(empty_if_older)
+            PasswordsClient::new(channel).list(request).await
         };
         self.core.call("passwords", self.deadline(), call).await
     }
@@ -24,8 +23,7 @@ impl PlacementClient {
     /// Sets a password, or removes it if `password` has no hash. Needs the role `admin`.
     ///
     /// # Errors
-    /// As [`Self::change_settings`]. Rejected if the cluster has no roles, or if `cluster_version`
-    /// is below 18.
+    /// As [`Self::change_settings`]. Rejected if the cluster has no roles.
     pub async fn change_password(&self, password: &Password) -> Result<PasswordList> {
         let change = PasswordChange { password: Some(password.clone()) };
         let call =

@@ -52,7 +52,9 @@ impl PlacementClient {
             Code::FailedPrecondition | Code::PermissionDenied | Code::Unauthenticated => {
                 refused(status.message())
             }
-            Code::Unimplemented => refused("the server runs an older version or is still starting"),
+            Code::Unimplemented => {
+                refused("the server is still starting, or runs an older release")
+            }
             _ => Error::Unavailable { what: address.to_owned(), last: status_message(&status) },
         })
     }

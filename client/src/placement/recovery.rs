@@ -99,13 +99,7 @@ impl RecoveryLink {
     pub async fn placement_cluster_id(&self) -> Option<u64> {
         let response =
             get_members(self.channel.clone(), Instant::now() + self.options.deadline).await;
-        Some(response.ok()?.header?.cluster_id)
-    }
-
-    /// The former name of [`Self::placement_cluster_id`].
-    #[deprecated(since = "0.1.1", note = "renamed to `placement_cluster_id`")]
-    pub async fn member_of(&self) -> Option<u64> {
-        self.placement_cluster_id().await
+        Some(response.ok()?.into_inner().header?.cluster_id)
     }
 
     /// Returns the store's report of its replicas.

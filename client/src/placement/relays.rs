@@ -54,16 +54,10 @@ impl StoreReach {
 
 impl PlacementClient {
     /// Connects to the store or placement member at `address`, if necessary through another one.
-    /// This is not a stable API.
+    /// Its calls name `recipient`. This is not a stable API.
     ///
     /// # Errors
     /// Returns the failure of the direct path if no path works within the deadline.
-    #[doc(hidden)]
-    pub async fn link_to(&self, address: &str) -> Result<Link, String> {
-        self.link_to_recipient(address, None).await
-    }
-
-    /// Like [`Self::link_to`], for calls whose messages do not name their recipient.
     #[doc(hidden)]
     pub async fn link_to_recipient(
         &self,

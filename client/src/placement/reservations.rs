@@ -18,7 +18,7 @@ impl PlacementClient {
     /// role `admin`. Not retried.
     ///
     /// # Errors
-    /// As [`Self::config`]. A store before 0.1.5 refuses.
+    /// As [`Self::config`].
     pub async fn reservations(
         &self,
         store: StoreId,
@@ -40,7 +40,7 @@ impl PlacementClient {
     /// Not retried, but idempotent.
     ///
     /// # Errors
-    /// As [`Self::change_config`]. A store before 0.1.5 refuses.
+    /// As [`Self::change_config`].
     pub async fn end_reservations(&self, store: StoreId, address: &str, ids: &[u64]) -> Result<()> {
         let recipient = Some(Recipient::store(self.cluster_id(), store));
         let call =

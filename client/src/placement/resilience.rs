@@ -1,24 +1,25 @@
 //! The queries for the failures that the cluster tolerates, and for a store's readiness.
 
 use quorate_proto::wire::placement::resilience_client::ResilienceClient;
-use quorate_proto::wire::placement::{
-    self as public, ReadinessRequest, ResilienceRequest, ResilienceResponse,
-};
+use quorate_proto::wire::placement::{ReadinessRequest, ResilienceRequest, ResilienceResponse};
 
 use super::PlacementClient;
 use super::calls::{DECODE_BYTES, status_request};
-use crate::base::error::{Error, Result};
+use crate::base::error::Result;
 
 impl PlacementClient {
     /// Returns the cluster status, the number of store failures that the least resilient region
     /// tolerates, and the stores without which some region would lose its quorum.
     ///
     /// # Errors
-    /// As [`Self::join`]. [`Error::Refused`] if the placement leader runs a
-    /// release without this call.
-    pub async fn resilience(&self) -> Result<public::ResilienceResponse> {
-        quorate_proto::transcode(&self.full_resilience().await?)
-            .map_err(|error| Error::Refused { operation: "status", reason: error.to_string() })
+    /// As [`Self::join`].
+    pub async fn resilience(&self) -> Result<ResilienceResponse> {
+        let deadline = self.deadline();
+        let call = |channel| async move {
+            let mut client = ResilienceClient::new(channel).max_decoding_message_size(DECODE_BYTES);
+            client.measure(status_request(ResilienceRequest {}, deadline)).await
+        };
+        self.core.call("status", deadline, call).await
     }
 
     /// Returns why a store is not ready, if it is not. This is not a stable API.
@@ -30,16 +31,5 @@ impl PlacementClient {
         };
         let reason = self.core.call("readiness", self.deadline(), call).await?.reason;
         Ok((!reason.is_empty()).then_some(reason))
-    }
-
-    /// Like [`Self::resilience`], with all fields of the response. This is not a stable API.
-    #[doc(hidden)]
-    pub async fn full_resilience(&self) -> Result<ResilienceResponse> {
-        let deadline = self.deadline();
-        let call = |channel| async move {
-            let mut client = ResilienceClient::new(channel).max_decoding_message_size(DECODE_BYTES);
-            client.measure(status_request(ResilienceRequest {}, deadline)).await
-        };
-        self.core.call("status", deadline, call).await
     }
 }

@@ -220,12 +220,8 @@ async fn receive(
         (Ok(physical_ms), Ok(logical))
             if response.count == count && logical + 1 >= u64::from(count) =>
         {
-            // If an older placement reports no block, this request may be one.
-            let block = match response.last_block {
-                0 => Timestamp { physical_ms, logical }.as_u64(),
-                block => block,
-            };
-            Ok((Timestamp { physical_ms, logical: logical + 1 - u64::from(count) }, block))
+            let first = Timestamp { physical_ms, logical: logical + 1 - u64::from(count) };
+            Ok((first, response.last_block))
         }
         (_, _) => Err("the response does not match its request".to_owned()),
     }

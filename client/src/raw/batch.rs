@@ -15,7 +15,6 @@ use crate::{
     base::{
         error::{Error, Result},
         limits::{check_key, check_pair},
-        options::ReadOptions,
     },
     dispatch::{
         client::{Client, Inner, KvPair, unexpected_response},
@@ -36,18 +35,6 @@ impl Client {
     /// # Errors
     /// As for [`Client::get`]. There are no partial results.
     pub async fn batch_get(&self, keys: Vec<Bytes>) -> Result<Vec<(Bytes, Option<Bytes>)>> {
-        self.batch_get_with(keys, self.inner.read_options).await
-    }
-
-    /// Like [`Self::batch_get`], but reads from the replicas that `options` selects.
-    ///
-    /// # Errors
-    /// As [`Self::batch_get`].
-    pub async fn batch_get_with(
-        &self,
-        keys: Vec<Bytes>,
-        options: ReadOptions,
-    ) -> Result<Vec<(Bytes, Option<Bytes>)>> {
         check_count(keys.len())?;
         for key in &keys {
             check_key(key)?;
@@ -55,7 +42,7 @@ impl Client {
         let mut wanted = keys.clone();
         wanted.sort_unstable();
         wanted.dedup();
-        let attempt = self.inner.read_retry_state("batch_get", options);
+        let attempt = self.inner.read_retry_state("batch_get", self.inner.read_from);
         let spec = BatchSpec {
             key: |key| key,
             bytes: Bytes::len,

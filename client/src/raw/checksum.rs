@@ -14,7 +14,7 @@ use crate::{
     base::{
         error::{Error, Result},
         limits::check_range,
-        options::ReadOptions,
+        options::ReadFrom,
         range::IntoKeyRange,
     },
     dispatch::{
@@ -47,7 +47,7 @@ impl Client {
     }
 
     /// Returns TiKV's checksum of a range. It is the cheapest way to count keys and bytes, because
-    /// the stores compute it at every cluster version.
+    /// the stores always compute it.
     ///
     /// # Errors
     /// As [`Client::get`].
@@ -107,10 +107,7 @@ impl Client {
         // would not be faster.
         let client =
             self.clone_with(|inner| inner.options.read_attempt = inner.options.deadline / 2);
-        client
-            .inner
-            .read_regions("checksum", self.inner.read_options, keys, make_request, read)
-            .await
+        client.inner.read_regions("checksum", self.inner.read_from, keys, make_request, read).await
     }
 }
 
@@ -121,17 +118,15 @@ impl Inner {
     pub(crate) async fn read_regions(
         &self,
         operation: &'static str,
-        options: ReadOptions,
+        from: ReadFrom,
         keys: &KeyRange,
         make_request: impl Fn(KeyRange, Context) -> RequestCmd + Sync,
         mut read: impl FnMut(&StoreResponse) -> Option<ControlFlow<()>>,
     ) -> Result<()> {
         let mut remaining = keys.clone();
         loop {
-            let (mut attempt, lookup) = (
-                self.read_retry_state(operation, options),
-                RegionLookup::At(remaining.start.clone()),
-            );
+            let (mut attempt, lookup) =
+                (self.read_retry_state(operation, from), RegionLookup::At(remaining.start.clone()));
             let make = |_: &Region, context| Some(make_request(remaining.clone(), context));
             let (response, route) = match self.send_with_retry(&mut attempt, &lookup, &make).await?
             {

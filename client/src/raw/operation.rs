@@ -20,7 +20,7 @@ use crate::{
         category::ErrorCategory,
         error::{Error, Result},
         limits::check_key,
-        options::ReadOptions,
+        options::ReadFrom,
         range::only,
     },
     dispatch::{client::Client, execute::RegionLookup},
@@ -219,7 +219,7 @@ impl Operation {
                 .inner
                 .read_regions(
                     "status",
-                    ReadOptions::default(),
+                    ReadFrom::Leader,
                     &keys,
                     |_, context| make_request(context),
                     on_response,
@@ -239,7 +239,7 @@ impl Operation {
         let inner = &self.client.inner;
         let routes = stream::try_unfold(Some(keys.start.clone()), |from| async move {
             let Some(from) = from else { return Ok(None) };
-            let mut attempt = inner.read_retry_state("status", ReadOptions::default());
+            let mut attempt = inner.read_retry_state("status", ReadFrom::Leader);
             let route = inner.route(&mut attempt, &RegionLookup::At(from)).await?;
             let end = Some(route.region.range.end.clone()).filter(|end| keys.can_split_at(end));
             Ok::<_, Error>(Some((route, end)))

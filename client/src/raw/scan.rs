@@ -25,7 +25,6 @@ use crate::{
         bytes::IntoBytes,
         error::{Error, Result},
         limits::check_range,
-        options::ReadOptions,
         range::IntoKeyRange,
     },
     dispatch::{
@@ -101,7 +100,7 @@ impl Client {
             stream::try_unfold((client.clone(), paging), |(client, paging)| async move {
                 let (mut paging, mut page) = (paging?, Vec::new());
                 // Each page gets its own deadline, including the empty page of an empty region.
-                let mut attempt = client.inner.read_retry_state("scan", client.inner.read_options);
+                let mut attempt = client.inner.read_retry_state("scan", client.inner.read_from);
                 let more =
                     client.inner.read_next_page(&mut attempt, &mut paging, &mut page).await?;
                 Ok(more.then(|| (page, (client, Ok(paging)))))
@@ -120,23 +119,9 @@ impl Client {
         end: impl IntoBytes<E>,
         limit: usize,
     ) -> Result<Vec<KvPair>> {
-        self.scan_with(start, end, limit, self.inner.read_options).await
-    }
-
-    /// Like [`Self::scan`], but reads from the replicas that `options` selects.
-    ///
-    /// # Errors
-    /// As [`Client::get`].
-    pub async fn scan_with<S, E>(
-        &self,
-        start: impl IntoBytes<S>,
-        end: impl IntoBytes<E>,
-        limit: usize,
-        options: ReadOptions,
-    ) -> Result<Vec<KvPair>> {
         let (start, end) = (start.into_owned_bytes(), end.into_owned_bytes());
         let scan = ScanRequest { start, end, limit, key_only: false, reverse: false, cf: "" };
-        self.inner.scan("scan", scan, options).await
+        self.inner.scan("scan", scan).await
     }
 
     /// Returns the last `limit` pairs of `[start, end)` in descending key order. An empty `end` is
@@ -150,23 +135,9 @@ impl Client {
         end: impl IntoBytes<E>,
         limit: usize,
     ) -> Result<Vec<KvPair>> {
-        self.reverse_scan_with(start, end, limit, self.inner.read_options).await
-    }
-
-    /// Like [`Self::reverse_scan`], but reads from the replicas that `options` selects.
-    ///
-    /// # Errors
-    /// As [`Client::get`].
-    pub async fn reverse_scan_with<S, E>(
-        &self,
-        start: impl IntoBytes<S>,
-        end: impl IntoBytes<E>,
-        limit: usize,
-        options: ReadOptions,
-    ) -> Result<Vec<KvPair>> {
         let (start, end) = (start.into_owned_bytes(), end.into_owned_bytes());
         let scan = ScanRequest { start, end, limit, key_only: false, reverse: true, cf: "" };
-        self.inner.scan("reverse_scan", scan, options).await
+        self.inner.scan("reverse_scan", scan).await
     }
 
     /// Like [`Self::scan`], but returns only the keys.
@@ -181,7 +152,7 @@ impl Client {
     ) -> Result<Vec<Bytes>> {
         let (start, end) = (start.into_owned_bytes(), end.into_owned_bytes());
         let scan = ScanRequest { start, end, limit, key_only: true, reverse: false, cf: "" };
-        let pairs = self.inner.scan("scan_keys", scan, self.inner.read_options).await?;
+        let pairs = self.inner.scan("scan_keys", scan).await?;
         Ok(pairs.into_iter().map(|(key, _)| key).collect())
     }
 
@@ -204,7 +175,7 @@ impl Client {
                 reverse: false,
                 cf: "",
             };
-            self.inner.scan("batch_scan", scan, self.inner.read_options)
+            self.inner.scan("batch_scan", scan)
         });
         let concurrency = self.inner.options.batch_concurrency.max(1);
         stream::iter(scans).buffered(concurrency).try_collect().await
@@ -216,10 +187,9 @@ impl Inner {
         &self,
         operation: &'static str,
         scan: ScanRequest,
-        options: ReadOptions,
     ) -> Result<Vec<KvPair>> {
         let mut paging = self.paging(scan)?;
-        let mut attempt = self.read_retry_state(operation, options);
+        let mut attempt = self.read_retry_state(operation, self.read_from);
         let mut found = Vec::new();
         while self.read_next_page(&mut attempt, &mut paging, &mut found).await? {}
         Ok(found)

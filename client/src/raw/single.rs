@@ -5,7 +5,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::limits::MAX_VALUE_BYTES;
 use quorate_proto::tikv_checksum::crc64;
-use quorate_proto::version::Feature;
 use quorate_proto::wire::kvrpcpb::{
     self, Context, RawCasRequest, RawDeleteRequest, RawGetKeyTtlRequest, RawPutRequest,
 };
@@ -18,7 +17,6 @@ use crate::{
         bytes::IntoBytes,
         error::{Error, Result},
         limits::{check_key, check_pair},
-        options::ReadOptions,
     },
     dispatch::{
         client::{Client, Inner, unexpected_response},
@@ -53,21 +51,9 @@ impl Client {
     /// # Errors
     /// [`Error::Timeout`], [`Error::Unavailable`], [`Error::InvalidArgument`].
     pub async fn get<K>(&self, key: impl IntoBytes<K>) -> Result<Option<Bytes>> {
-        self.get_with(key, self.inner.read_options).await
-    }
-
-    /// Like [`Self::get`], but reads from the replica that `options` selects.
-    ///
-    /// # Errors
-    /// As [`Self::get`].
-    pub async fn get_with<K>(
-        &self,
-        key: impl IntoBytes<K>,
-        options: ReadOptions,
-    ) -> Result<Option<Bytes>> {
         let key = key.into_owned_bytes();
         check_key(&key)?;
-        let mut attempt = self.inner.read_retry_state("get", options);
+        let mut attempt = self.inner.read_retry_state("get", self.inner.read_from);
         let make = |context| {
             let key = key.clone();
             RequestCmd::RawGet(kvrpcpb::RawGetRequest {
@@ -89,7 +75,7 @@ impl Client {
     pub async fn ttl<K>(&self, key: impl IntoBytes<K>) -> Result<Option<Ttl>> {
         let key = key.into_owned_bytes();
         check_key(&key)?;
-        let mut attempt = self.inner.read_retry_state("ttl", self.inner.read_options);
+        let mut attempt = self.inner.read_retry_state("ttl", self.inner.read_from);
         let make = |context| {
             RequestCmd::RawGetKeyTtl(RawGetKeyTtlRequest {
                 context: Some(context),
@@ -179,8 +165,7 @@ impl Client {
     /// expired and have another holder.
     ///
     /// # Errors
-    /// As [`Self::put`], and [`Error::Refused`] below `cluster_version` 11. Do not use it with
-    /// stores of release 0.1.0, which write an empty value instead.
+    /// As [`Self::put`].
     pub async fn compare_and_delete<K, V>(
         &self,
         key: impl IntoBytes<K>,
@@ -203,8 +188,7 @@ impl Client {
     /// fixed window, as a rate limiter needs.
     ///
     /// # Errors
-    /// As [`Self::increment`], [`Error::InvalidArgument`] if `ttl` is zero, and [`Error::Refused`]
-    /// below `cluster_version` 19.
+    /// As [`Self::increment`], and [`Error::InvalidArgument`] if `ttl` is zero.
     pub async fn increment_with_ttl<K>(
         &self,
         key: impl IntoBytes<K>,
@@ -349,9 +333,7 @@ impl Inner {
             ResponseCmd::Increment(it) => Some(it.value),
             _ => None,
         };
-        let mut attempt = self.write_retry_state("increment");
-        attempt.feature = (ttl > 0).then_some(Feature::ExpiringCounters);
-        self.write_one(attempt, name, &key, make, parse).await
+        self.write_one(self.write_retry_state("increment"), name, &key, make, parse).await
     }
 
     async fn write_one<T>(

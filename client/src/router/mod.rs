@@ -65,10 +65,6 @@ pub enum RetryAction {
     Ask,
 }
 
-/// The former name of [`RetryAction`].
-#[doc(hidden)]
-pub use self::RetryAction as Advice;
-
 impl Route {
     fn new(region: Arc<Region>, leader: Option<PeerId>) -> Self {
         let known = leader.and_then(|id| region.peer(id)).copied();
@@ -260,12 +256,6 @@ impl Router {
         {
             route.leader = RegionLeader::Known(peer);
         }
-    }
-
-    /// The former name of [`Self::confirm_leader`].
-    #[deprecated(since = "0.1.1", note = "renamed to `confirm_leader`")]
-    pub fn answered(&mut self, id: RegionId, peer: Peer) {
-        self.confirm_leader(id, peer);
     }
 
     /// Handles an `EpochNotMatch` error for `refused`. `current` lists the regions that now hold

@@ -55,9 +55,6 @@ impl Io {
         let reason = status.message().to_owned();
         match status.code() {
             Code::PermissionDenied | Code::Unauthenticated => ReadResult::Invalid(reason),
-            Code::Unimplemented => {
-                ReadResult::Invalid(format!("{store} lacks change feeds: upgrade the cluster"))
-            }
             _ => {
                 self.directory().forget_channel(store);
                 ReadResult::Retry(Retry { reason, region_ids })

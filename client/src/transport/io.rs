@@ -213,6 +213,18 @@ impl Io {
         }
     }
 
+    /// Fails if the cluster serves below the lowest version that this client supports.
+    pub(crate) async fn check_floor(
+        &self,
+        operation: &'static str,
+        deadline: Instant,
+    ) -> Result<()> {
+        match self {
+            Self::Network { placement, .. } => placement.check_floor(operation, deadline).await,
+            Self::Simulated(_) => Ok(()),
+        }
+    }
+
     /// Looks up the region that contains `key`.
     pub(crate) async fn region(&self, key: Bytes, deadline: Instant) -> Result<RegionInfo> {
         match self {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 use quorate_proto::StoreId;
 
-/// The default of `limits.streams_per_connection`. Stores before 0.1.6 do not report their limit.
+/// The default of `limits.streams_per_connection`. It applies until a store has reported its limit.
 const DEFAULT_MAX_STREAMS: u64 = 1_024;
 /// Maximum connections with polls to one store. Further feeds read periodically.
 const MAX_CONNECTIONS: usize = 128;

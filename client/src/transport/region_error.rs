@@ -33,7 +33,7 @@ pub(crate) enum RegionError {
     /// The issue time of the operation id (a write's idempotency key) is too far from the region's
     /// replicated clock. Holds the region's time in milliseconds.
     OperationIdOutOfWindow(u64),
-    /// The cluster version does not support operation ids.
+    /// The store lacks placement's time, and so cannot check the age of an operation id.
     NoOperationIds,
     /// A permanent error, which a retry cannot fix.
     Permanent(String),
@@ -78,9 +78,8 @@ impl RegionError {
                  or the client's clock is wrong"
                     .to_owned()
             }
-            Self::NoOperationIds => "the store cannot check the operation id, because \
-                 cluster_version is too low or the store has not received the current time from \
-                 placement"
+            Self::NoOperationIds => "the store cannot check the operation id, because it \
+                 has not received the current time from placement"
                 .to_owned(),
             Self::Busy(_, why) => format!("the store is busy: {why}"),
             Self::StaleCommand => "the command was dropped after it was proposed".to_owned(),

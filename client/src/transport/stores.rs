@@ -21,7 +21,6 @@ use quorate_proto::identity::Recipient;
 use quorate_proto::wire::placement::locator_client::LocatorClient;
 use quorate_proto::wire::placement::{LocateRequest, LocateResponse};
 use tokio::{runtime::Handle, sync::OnceCell};
-use tonic::Code;
 use tracing::debug;
 
 use super::{addresses::StoreAddresses, lane::Lane, long_polls::LongPolls};
@@ -120,14 +119,14 @@ impl StoreDirectory {
     }
 
     /// Asks `store` for a region, and learns the addresses that it knows. Returns `None` if the call
-    /// fails, as it does on a store of an older release.
+    /// fails.
     pub(super) async fn locate(
         &self,
         store: StoreId,
         request: LocateRequest,
     ) -> Option<LocateResponse> {
         let response = LocatorClient::new(self.channel(store, 0).await.ok()?).locate(request).await;
-        if response.as_ref().is_err_and(|status| status.code() != Code::Unimplemented) {
+        if response.is_err() {
             self.forget_channel(store);
         }
         let response = response.ok()?.into_inner();

@@ -14,7 +14,7 @@ use quorate_proto::wire::kvrpcpb::{self, AtomicMismatch, KeyError, PrewriteReque
 use super::{
     DEADLINE_MARGIN,
     commit::with_alignment,
-    error::{TxnError, TxnResult, blocked_by, erased, from_key_error, unsupported},
+    error::{TxnError, TxnResult, blocked_by, erased, from_key_error},
     lock::TxnOutcome,
     resolve::LockResolver,
 };
@@ -163,8 +163,8 @@ impl Client {
     /// # Errors
     /// [`TxnError::Blocked`] if another transaction holds the key's lock until the deadline.
     /// [`Error::InvalidArgument`] if the write has more than one condition.
-    /// [`Error::Refused`] if an increment's value or sum is not an `i64`, or if the leader runs a
-    /// release before 0.1.3. Nothing is written unless the error is [`TxnError::Undetermined`].
+    /// [`Error::Refused`] if an increment's value or sum is not an `i64`. Nothing is written
+    /// unless the error is [`TxnError::Undetermined`].
     pub async fn write_atomic(&self, write: AtomicWrite) -> TxnResult<AtomicOutcome> {
         write.check()?;
         self.run_atomic(self.allocate_atomic(1).await?, write).await
@@ -275,17 +275,12 @@ impl Client {
                 Some(error) => return Err(from_key_error(OPERATION, error)),
             }
         };
-        match (response.mismatch, response.one_pc_commit_ts) {
-            (Some(AtomicMismatch { value, commit_ts }), _) => {
-                let found = (commit_ts > 0).then(|| (value, Timestamp::from_u64(commit_ts)));
-                Ok(AtomicOutcome::Mismatch { found })
-            }
-            // An older store sees a prewrite without mutations, and writes nothing.
-            (None, 0) => Err(unsupported(OPERATION, "atomic writes")),
-            (None, at) => {
-                Ok(AtomicOutcome::Committed { at: Timestamp::from_u64(at), sum: response.sum })
-            }
+        if let Some(AtomicMismatch { value, commit_ts }) = response.mismatch {
+            let found = (commit_ts > 0).then(|| (value, Timestamp::from_u64(commit_ts)));
+            return Ok(AtomicOutcome::Mismatch { found });
         }
+        let at = Timestamp::from_u64(response.one_pc_commit_ts);
+        Ok(AtomicOutcome::Committed { at, sum: response.sum })
     }
 
     /// Returns the write's outcome if it has committed, and otherwise ensures that it never will.

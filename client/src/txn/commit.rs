@@ -39,9 +39,6 @@ use crate::base::error::Error;
 
 /// Maximum total bytes of the keys in an async commit.
 const ASYNC_BYTES: usize = 4 * 1024;
-/// Number of pushes after which a commit that must validate each new timestamp fails. Only stores
-/// before 0.1.3 let readers push such a commit.
-const MAX_PUSHES: u32 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CommitProtocol {
@@ -89,8 +86,6 @@ pub(super) struct Committer {
     validates_reads: bool,
     /// The reads that the leader must validate before it commits in one phase.
     delegated_reads: Vec<ValidatedRead>,
-    /// Number of commit timestamps that readers have made unusable.
-    pushes: u32,
     /// True if a 1PC prewrite got no response, and its keys were then prewritten in several parts.
     /// Those parts also succeed if the transaction has committed.
     lost_1pc_before_split: bool,
@@ -126,7 +121,6 @@ impl Committer {
             commit_ts: None,
             validates_reads: false,
             delegated_reads: Vec::new(),
-            pushes: 0,
             lost_1pc_before_split: false,
             maybe_applied: false,
             known_gap_ts: 0,
@@ -153,8 +147,7 @@ impl Committer {
         }
     }
 
-    /// Makes a 1PC prewrite carry `reads`, which the client has not validated. A store before 0.1.3
-    /// ignores them, but also the proposed timestamp, and so falls back to 2PC.
+    /// Makes a 1PC prewrite carry `reads`, which the client has not validated.
     pub(super) fn delegate_validation(&mut self, reads: Vec<ValidatedRead>) {
         self.delegated_reads = reads;
     }
@@ -386,14 +379,7 @@ impl Committer {
             // A reader has pushed the lock's `min_commit_ts` past this timestamp.
             Ok(CommitResponse {
                 error: Some(KeyError { commit_ts_expired: Some(_), .. }), ..
-            }) => {
-                self.pushes += 1;
-                if self.validates_reads && self.pushes >= MAX_PUSHES {
-                    let reason = "readers kept postponing its commit".to_owned();
-                    return CommitStep::Failed(TxnError::RolledBack { reason });
-                }
-                CommitStep::CommitPrimary
-            }
+            }) => CommitStep::CommitPrimary,
             // The lost attempt may have committed, and GC or a range deletion removed its record.
             Ok(CommitResponse { error: Some(error), .. }) if maybe_applied => {
                 self.fail(from_key_error("commit", error));
@@ -435,8 +421,7 @@ impl Committer {
     }
 }
 
-/// Makes a 1PC prewrite ask for an aligned timestamp. An older store then sees a 2PC prewrite, so it
-/// cannot choose an unaligned one.
+/// Makes a 1PC prewrite ask for an aligned timestamp.
 pub(super) fn with_alignment(
     mut request: PrewriteRequest,
     alignment: Alignment,

@@ -268,22 +268,6 @@ fn a_validated_commit_never_lets_a_store_or_a_reader_choose_its_timestamp() {
 }
 
 #[test]
-fn a_validated_commit_gives_up_after_three_pushes() {
-    let mut commit = validating(1, 1);
-    let mut push = || {
-        let commit_ts_expired = Some(CommitTsExpired::default());
-        let error = Some(KeyError { commit_ts_expired, ..KeyError::default() });
-        commit.on_primary_result(
-            Tso(120),
-            false,
-            Ok(CommitResponse { error, ..Default::default() }),
-        )
-    };
-    assert!(matches!((push(), push()), (CommitStep::CommitPrimary, CommitStep::CommitPrimary)));
-    assert!(failure(push()).is_retryable());
-}
-
-#[test]
 fn a_failed_validation_does_not_hide_a_1pc_whose_response_was_lost_before_a_split() {
     let mut commit = validating(2, 1);
     for _part in 0..2 {

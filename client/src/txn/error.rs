@@ -172,12 +172,6 @@ pub(super) fn from_key_error(operation: &'static str, error: kvrpcpb::KeyError) 
     Error::Refused { operation, reason }.into()
 }
 
-/// Returns the error for a response from a store that does not know `feature`.
-pub(super) fn unsupported(operation: &'static str, feature: &str) -> TxnError {
-    let reason = format!("the store does not support {feature}: upgrade the cluster");
-    Error::Refused { operation, reason }.into()
-}
-
 /// Returns the reason why an outcome cannot be determined after a history gap.
 pub(super) fn erased(operation: &'static str) -> TxnError {
     let reason = "a response was lost, and a range deletion, restore or recovery has since changed \

@@ -11,7 +11,7 @@ use quorate_proto::{Region, Tso, limits};
 
 use super::{
     call::{RegionResponse, TxnCall},
-    error::{TxnResult, from_key_error, unsupported},
+    error::{TxnResult, from_key_error},
     resolve::{LockResolver, ResolvedLocks},
     versioned::Versioned,
 };
@@ -47,12 +47,7 @@ impl TxnSnapshot<'_> {
 
     /// Like [`Self::get`], with the commit timestamp.
     pub(super) async fn get_versioned(&self, key: &Bytes) -> TxnResult<Option<Versioned>> {
-        match self.read_key(key, true).await? {
-            Some(found) if found.commit_ts.as_u64() == 0 => {
-                Err(unsupported("get", "commit timestamps"))
-            }
-            found => Ok(found),
-        }
+        self.read_key(key, true).await
     }
 
     async fn read_key(&self, key: &Bytes, need_commit_ts: bool) -> TxnResult<Option<Versioned>> {
@@ -117,9 +112,6 @@ impl TxnSnapshot<'_> {
                     continue;
                 }
                 for pair in response.pairs {
-                    if need_commit_ts && pair.commit_ts == 0 {
-                        return Err(unsupported("batch_get", "commit timestamps"));
-                    }
                     let commit_ts = Timestamp::from_u64(pair.commit_ts);
                     found.insert(pair.key, Versioned { value: pair.value, commit_ts });
                 }
@@ -215,7 +207,6 @@ impl TxnSnapshot<'_> {
                 }
                 let last_key = match &response.page {
                     Some(end) => end.last_key.as_ref(),
-                    None if page.is_some() => return Err(unsupported("scan", "pages and counts")),
                     None if response.pairs.len() < limit as usize => None,
                     None => response.pairs.last().map(|pair| &pair.key),
                 };

@@ -1,7 +1,7 @@
 //! Reserves key ranges at their leaders for one attempt of a starving transaction
 //! (`docs/design/transactions.md#reservations`).
 //!
-//! A reservation is advisory. If it is lost, or an older store ignores it, the attempt may conflict.
+//! A reservation is advisory. If it is lost, the attempt may conflict.
 
 use std::time::{Duration, Instant};
 
@@ -259,7 +259,7 @@ impl Reservation {
             ttl_ms: if round == Round::Release { 0 } else { self.ttl().as_millis() as u64 },
             list_locks: round == Round::ListLocks,
         };
-        // To a store before 0.1.3, this is a permitted scan of an empty range.
+        // The store checks the caller's roles for this empty range.
         ScanLockRequest {
             start_key: self.plan.write_key.clone(),
             end_key: self.plan.write_key.clone(),

@@ -39,7 +39,7 @@ impl Client {
     /// depend on the previous value.
     ///
     /// # Errors
-    /// As [`Self::write_atomic`]; a store before 0.1.4 refuses. [`Error::InvalidArgument`] unless
+    /// As [`Self::write_atomic`]. [`Error::InvalidArgument`] unless
     /// there are 1 to [`MAX_SEQUENCE_VALUES`] values, or if several exceed 4 MiB together.
     pub async fn write_sequence<K>(
         &self,

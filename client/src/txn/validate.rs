@@ -243,7 +243,7 @@ impl TxnSnapshot<'_> {
         };
         let request = ScanRequest {
             context: Some(self.resolved_locks.context()),
-            // An older store ignores `ranges`, and checks the caller's roles for these bounds.
+            // A store of 0.1.8 ignores `ranges`, and checks the caller's roles for these bounds.
             start_key: first.range.start.clone(),
             end_key: first.range.end.clone(),
             // A page that reaches its limit counts as incomplete.

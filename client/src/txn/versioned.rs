@@ -85,7 +85,7 @@ impl Snapshot {
     /// Reads the first page of `range`, with commit timestamps.
     ///
     /// # Errors
-    /// As [`Self::get`], and [`Error::Refused`](crate::Error::Refused) from a store before 0.1.4.
+    /// As [`Self::get`].
     pub async fn scan_versioned(
         &self,
         range: KeyRange,

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use quorate_proto::KeyRange;
 use quorate_proto::wire::raw::change::Kind;
-use quorate_proto::wire::raw::{self as public, Change, Cursor, WatchResponse};
+use quorate_proto::wire::raw::{Change, Cursor, WatchResponse};
 
 use super::WatchEvent;
 
@@ -71,13 +71,7 @@ impl Cursors {
     ///
     /// # Panics
     /// Panics if the previous response still has events.
-    pub fn handle_response(&mut self, polled: &Cursor, response: public::WatchResponse) {
-        let public::WatchResponse { changes, next, .. } = response;
-        self.accept(polled, WatchResponse { changes, next, ..WatchResponse::default() });
-    }
-
-    /// Implements [`Self::handle_response`] for the internal response type.
-    pub(super) fn accept(&mut self, polled: &Cursor, mut response: WatchResponse) {
+    pub fn handle_response(&mut self, polled: &Cursor, mut response: WatchResponse) {
         assert!(self.current_page.is_none(), "the previous response still has events");
         if self.all.get(&polled.start) == Some(polled) {
             // Do not advance past an adjacent cursor that waits further ahead in the same region's
@@ -102,12 +96,6 @@ impl Cursors {
             self.current_page =
                 Some((polled.start.clone(), response.changes.into(), response.next));
         }
-    }
-
-    /// The former name of [`Self::handle_response`].
-    #[deprecated(since = "0.1.1", note = "renamed to `handle_response`")]
-    pub fn answered(&mut self, polled: &Cursor, response: public::WatchResponse) {
-        self.handle_response(polled, response);
     }
 
     /// Returns the next event of the last response.

@@ -28,6 +28,7 @@ use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Respo
 use quorate_proto::{KeyRange, Tso};
 use tokio::task::JoinSet;
 
+#[doc(hidden)]
 pub use self::cursors::Cursors;
 #[doc(hidden)]
 pub use self::revision_log::RevisionLog;
@@ -36,7 +37,7 @@ use crate::{
     base::{
         error::{Error, Result},
         limits::check_range,
-        options::ReadOptions,
+        options::ReadFrom,
         range::IntoKeyRange,
     },
     dispatch::client::{Client, unexpected_response},
@@ -88,7 +89,8 @@ pub enum WatchEvent {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Revision(pub(crate) Bookmark, pub(crate) Tso);
 
-/// The field that follows those of [`Bookmark`] in an encoded revision. Older releases skip it.
+/// The field that follows those of [`Bookmark`] in an encoded revision. Positions that early
+/// releases saved lack it.
 #[derive(Message)]
 struct BookmarkExtension {
     /// See [`HistoryGuard::position`].
@@ -127,7 +129,7 @@ impl Client {
     /// the watch first and then read the range.
     ///
     /// # Errors
-    /// As [`Client::get`]; [`Error::Refused`] below `cluster_version` 8.
+    /// As [`Client::get`].
     pub async fn watch(&self, range: impl IntoKeyRange) -> Result<Watcher> {
         let (cursors, history) = self.subscribe(range.into_key_range(), false).await?;
         Ok(Watcher::new(self, cursors, history))
@@ -141,7 +143,7 @@ impl Client {
         loop {
             let rest = cursors.positions().next_back().filter(|last| last.revision == 0).cloned();
             let Some(rest) = rest else { return Ok((cursors, history)) };
-            cursors.accept(&rest, self.poll_changes(&rest, 0, is_timed).await?);
+            cursors.handle_response(&rest, self.poll_changes(&rest, 0, is_timed).await?);
             history.check_responses().await?;
             // Discard the initial `Missed` event: a new watch reports no earlier changes.
             cursors.next_event();
@@ -172,7 +174,7 @@ impl Client {
         limit_bytes: u64,
         is_timed: bool,
     ) -> Result<WatchResponse> {
-        let mut attempt = self.inner.read_retry_state("watch", ReadOptions::default());
+        let mut attempt = self.inner.read_retry_state("watch", ReadFrom::Leader);
         let make = |context| {
             let request = WatchRequest {
                 context: Some(context),
@@ -239,7 +241,7 @@ impl Stream for Watcher {
             }
             self.cursors.due().into_iter().for_each(|cursor| self.spawn_poll(cursor));
             match ready!(self.polls.poll_join_next(cx)) {
-                Some(Ok((cursor, Ok(response)))) => self.cursors.accept(&cursor, response),
+                Some(Ok((cursor, Ok(response)))) => self.cursors.handle_response(&cursor, response),
                 Some(Ok((cursor, Err(error)))) => {
                     if error.is_retryable() {
                         self.spawn_poll(cursor)

@@ -24,7 +24,10 @@ fn accept_changes(cursors: &mut Cursors, polled: &Cursor, count: u64) {
     let end = polled.revision + count;
     let changes = (polled.revision..end).map(|revision| Change { revision, ..Change::default() });
     let next = vec![Cursor { revision: end, ..polled.clone() }];
-    cursors.accept(polled, WatchResponse { changes: changes.collect(), next, ..<_>::default() });
+    cursors.handle_response(
+        polled,
+        WatchResponse { changes: changes.collect(), next, ..<_>::default() },
+    );
 }
 
 fn revision(cursors: &Cursors, position: u64) -> Revision {
@@ -69,7 +72,7 @@ fn every_revision_is_found_through_splits_and_merges() {
             if next == [polled.clone()] {
                 accept_changes(&mut cursors, polled, 2);
             } else {
-                cursors.accept(polled, WatchResponse { next, ..WatchResponse::default() });
+                cursors.handle_response(polled, WatchResponse { next, ..WatchResponse::default() });
             }
             let mut has_events = true;
             while has_events {

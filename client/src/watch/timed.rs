@@ -88,7 +88,7 @@ impl Client {
     /// Like [`Client::watch`], with the time and expiry of each change.
     ///
     /// # Errors
-    /// As [`Client::get`]; [`Error::Refused`] below `cluster_version` 12.
+    /// As [`Client::get`].
     pub async fn timed_watch(&self, range: impl IntoKeyRange) -> Result<TimedWatcher> {
         let (cursors, history) = self.subscribe(range.into_key_range(), true).await?;
         Ok(TimedWatcher::new(self, cursors, history))
@@ -225,7 +225,7 @@ impl TimedWatcher {
             self.backlogged.insert(polled.start.clone());
         }
         let count = response.changes.len();
-        self.cursors.accept(&polled, response);
+        self.cursors.handle_response(&polled, response);
         let (mut times, mut events) = (times.into_iter(), Vec::with_capacity(count));
         while let Some(event) = self.cursors.next_event() {
             let ChangeTime { time_ms, expires_ms } = times.next().unwrap_or_default();

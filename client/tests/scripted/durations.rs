@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_client::placement::RecoveryLink;
-use quorate_client::{ClientOptions, Dialer, PlacementOptions, ReadOptions};
+use quorate_client::{ClientOptions, Dialer, PlacementOptions, ReadFrom};
 
 use crate::cluster::{CLUSTER, MockCluster};
 
@@ -23,9 +23,8 @@ async fn use_every_duration() {
         client.put("a", "1").await.unwrap();
         // A stale route is corrected through placement.
         cluster.set_leader(1, Some(2));
-        let stale = ReadOptions { deadline: Some(MAX), ..ReadOptions::stale(MAX) };
-        for options in [ReadOptions::default(), stale] {
-            assert_eq!(client.scan_with("a", "z", 1, options).await.unwrap().len(), 1);
+        for from in [ReadFrom::Leader, ReadFrom::Stale(MAX)] {
+            assert_eq!(client.with_consistency(from).scan("a", "z", 1).await.unwrap().len(), 1);
         }
         client.transaction(|txn| async move { txn.put("t", "1") }).await.unwrap();
         client.placement().get_region("a").await.unwrap();

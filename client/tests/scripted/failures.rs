@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_client::{ClientOptions, Error, KvPair, ReadOptions};
+use quorate_client::{ClientOptions, Error, KvPair, ReadFrom};
 use quorate_proto::{StoreId, wire::errorpb};
 use quorate_test_support::Proxy;
 use tokio::task::JoinHandle;
@@ -105,9 +105,7 @@ async fn timeout_names_the_missing_leader() {
     let error = client.with_deadline(SHORT_DEADLINE).put("k", "2").await.unwrap_err();
     assert!(error.to_string().contains("no leader"), "{error}");
     assert!(matches!(error, Error::Timeout { .. }) && error.is_retryable(), "{error}");
-    let options =
-        ReadOptions { deadline: Some(Duration::from_millis(50)), ..ReadOptions::default() };
-    let error = client.get_with("k", options).await.unwrap_err();
+    let error = client.with_deadline(Duration::from_millis(50)).get("k").await.unwrap_err();
     assert!(error.to_string().contains("50ms"), "{error}");
 }
 
@@ -324,7 +322,7 @@ async fn writes_fail_over_after_the_leader_is_killed() {
     elect_during(&cluster, 3, writer).await;
     let values = client.batch_get(vec![Bytes::from("k")]).await.unwrap();
     assert_eq!(values[0].1, Some(Bytes::from("1")));
-    let value = client.get_with("k", ReadOptions::follower()).await.unwrap();
+    let value = client.with_consistency(ReadFrom::Follower).get("k").await.unwrap();
     assert_eq!(value, Some(Bytes::from("1")), "with one replica down, another must respond");
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures::future::try_join_all;
-use quorate_client::{ClientOptions, Error, KvPair, ReadOptions, TxnError};
+use quorate_client::{ClientOptions, Error, KvPair, ReadFrom, TxnError};
 use quorate_proto::limits;
 
 use crate::{NEVER, cluster::MockCluster, completed};
@@ -226,15 +226,16 @@ async fn follower_reads_avoid_the_leader() {
     let cluster = MockCluster::new(&[]);
     let client = cluster.client().await;
     client.put("k", "v").await.unwrap();
+    let client = client.with_consistency(ReadFrom::Follower);
     for _ in 0..10 {
-        let value = client.get_with("k", ReadOptions::follower()).await.unwrap();
+        let value = client.get("k").await.unwrap();
         assert_eq!(value, Some(Bytes::from("v")));
     }
     let reads = cluster.state().replica_reads.clone();
     let stores: Vec<u64> = reads.keys().map(|store| store.0).collect();
     assert_eq!(stores, [2, 3], "both followers, and not s1");
-    assert_eq!(client.scan_with("", "", 9, ReadOptions::follower()).await.unwrap().len(), 1);
+    assert_eq!(client.scan("", "", 9).await.unwrap().len(), 1);
     let keys = vec![Bytes::from("k")];
-    let values = client.batch_get_with(keys, ReadOptions::follower()).await.unwrap();
+    let values = client.batch_get(keys).await.unwrap();
     assert_eq!(values[0].1, Some(Bytes::from("v")));
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, ClientOptions, Error, ReadOptions};
+use quorate_client::{Client, ClientOptions, Error, ReadFrom};
 use quorate_proto::{StoreId, wire::errorpb};
 use quorate_test_support::Proxy;
 
@@ -83,7 +83,7 @@ async fn stale_reads_work_without_a_quorum() {
     cluster.state().staleness_ms.remove(&StoreId(3));
     cluster.inject(1, (0..64).map(|_| no_quorum_fault(&[2])));
     for _ in 0..8 {
-        let options = ReadOptions::stale(Duration::from_secs(5));
-        assert_eq!(client.get_with("k", options).await.unwrap().as_deref(), Some(&b"1"[..]));
+        let stale = client.with_consistency(ReadFrom::Stale(Duration::from_secs(5)));
+        assert_eq!(stale.get("k").await.unwrap().as_deref(), Some(&b"1"[..]));
     }
 }

@@ -2,7 +2,6 @@
 //! listed here, and a test checks that the lists match the source.
 //!
 //! The futures of `RawKv` need no entry, because the trait declares them `Send`.
-#![allow(deprecated)]
 
 use std::{collections::BTreeSet, fs, path::Path};
 
@@ -73,7 +72,7 @@ futures! {
         next_page(any),
     }
     Client {
-        batch_delete(any, any), batch_get(any, any), batch_get_with(any, any, any),
+        batch_delete(any, any), batch_get(any, any),
         batch_put(any, any), batch_put_with_ttl(any, any, any), batch_scan(any, any, any),
         begin_prepared(any, any, any), commit_prepared(any, any),
         begin(any), blocked_ranges(any, any, any), change_feed(any, range, any),
@@ -86,17 +85,15 @@ futures! {
         delete_key_range(any, any), destroy_txn_all(any), destroy_txn_before(any, text),
         destroy_txn_from(any, text), destroy_txn_key_range(any, any),
         destroy_txn_range(any, text, text), end_transactions(any, any), get(any, text),
-        finish_cleanups(any), first_txn_key(any, any, any),
-        get_with(any, text, any), increment(any, text, any),
+        finish_cleanups(any), first_txn_key(any, any, any), increment(any, text, any),
         increment_with_ttl(any, text, any, any), key_versions(any, text, any),
         key_versions_before(any, any, any, any),
         load_raw(any, any), load_transactional(any, any), load_transactional_changes(any, any),
         load_transactional_observed(any, any, callback),
         locate(any, text), put(any, text, text), put_with_ttl(any, text, text, any),
         resolve_expired(any, any), resolve_transaction(any, any, any),
-        reverse_scan(any, text, text, any), reverse_scan_with(any, text, text, any, any),
-        scan(any, text, text, any), scan_keys(any, text, text, any),
-        scan_with(any, text, text, any, any), settle(any, any), timed_watch(any, range),
+        reverse_scan(any, text, text, any),
+        scan(any, text, text, any), scan_keys(any, text, text, any), settle(any, any), timed_watch(any, range),
         scan_records(any, any, any), tikv_checksum(any, any),
         transaction(any, body), try_transaction(any, body),
         transaction_with_commit_ts(any, body), transaction_within_deadline(any, body),
@@ -132,27 +129,26 @@ futures! {
         change_config(any, any, any), change_keyspace(any, any), change_member(any, any),
         change_replica(any, any), change_roles(any, any), change_settings(any, any), clock(any),
         config(any, any, any), connect(any, any), connect_to(any, any, any),
-        connect_with(any, any, any, any), consecutive_timestamps(any, any),
+        connect_with(any, any, any, any),
         detect_deadlock(any, any), end_reservations(any, any, any, any), events(any, any),
-        explain_region(any, any), fence(any, any), fork_history(any), full_events(any, any),
-        full_list_regions(any, any), full_resilience(any), record_check(any, any),
+        explain_region(any, any), fence(any, any), fork_history(any), record_check(any, any),
         gc_holds(any), get_all_stores(any), get_region(any, text), get_region_by_id(any, any),
         get_store(any, any), heartbeat(any, reports), history(any, any),
-        hold_safe_point(any, any, any, any), is_leaderless(any, any), join(any, any),
-        keyspaces(any), lifecycles(any, any), link_to(any, any), link_to_recipient(any, any, any),
-        list_regions(any, any), lock_waits(any), member_partners(any, any), members(any),
+        hold_safe_point(any, any, any, any), join(any, any),
+        keyspaces(any), lifecycles(any, any), link_to_recipient(any, any, any),
+        list_regions(any, any), lock_waits(any), members(any),
         merge_region(any, any, any), operators(any, any, any), prepare_recovery(any, any, any),
         preview_member_change(any, any), readiness(any, any), remove_gc_hold(any, any),
         correct_rules(any), passwords(any, any), change_password(any, any), quotas(any),
-        change_quota(any, any), quota_usage(any), update_quota(any, any),
+        change_quota(any, any),
         aligned_timestamp_block(any, any), check_restore(any, any), configuration(any, any),
         misplaced_regions(any), restore_settings(any, any),
-        prune_learners(any, any), reach_node(any, any), remove_node(any, any), drain_store(any, any),
+        prune_learners(any, any), reach_node(any, any), drain_store(any, any),
         remove_store(any, any), replace_store(any, any), report_conditions(any, any),
         report_disk_latency(any, any), report_node(any, any), report_raw_client(any, any),
         reservations(any, any, any, any), resilience(any), roles(any), safe_point(any),
         scan_regions(any, text, text, any), schedulers(any), set_scheduler(any, any, any),
-        settings(any), split_region(any, any), status(any), store_heartbeat(any, reports),
+        settings(any), split_region(any, any), status(any),
         timestamp(any), timestamp_block(any, any), traffic(any, any),
         transfer_leader(any, any, any), transfer_placement_leader(any, any),
     }
@@ -160,7 +156,7 @@ futures! {
         prewrite(any, any),
     }
     RecoveryLink {
-        fence(any, any), member_of(any), placement_cluster_id(any), recover(any, any), survey(any),
+        fence(any, any), placement_cluster_id(any), recover(any, any), survey(any),
     }
     Snapshot {
         batch_get(any, keys), batch_get_versioned(any, any), count(any, any), get(any, text),

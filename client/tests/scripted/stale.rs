@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::{Client, Error, ReadOptions};
+use quorate_client::{Client, Error, ReadFrom};
 use quorate_proto::{Role, StoreId};
 
 use crate::cluster::MockCluster;
 
 const BOUND: Duration = Duration::from_secs(5);
 
-async fn get(client: &Client, options: ReadOptions) -> Result<Option<Bytes>, Error> {
-    client.get_with("k", options).await
+async fn get(client: &Client, bound: Duration) -> Result<Option<Bytes>, Error> {
+    client.with_consistency(ReadFrom::Stale(bound)).get("k").await
 }
 
 /// Returns the number of stale reads that each of the three stores has served.
@@ -27,16 +27,17 @@ async fn stale_reads_spread_over_all_replicas_learners_included() {
     let client = cluster.client().await;
     client.put("k", "v").await.unwrap();
     for _ in 0..64 {
-        let value = get(&client, ReadOptions::stale(BOUND)).await.unwrap();
+        let value = get(&client, BOUND).await.unwrap();
         assert_eq!(value, Some(Bytes::from("v")));
     }
     let served = served(&cluster);
     assert_eq!(served.iter().sum::<usize>(), 64);
     assert!(served.iter().all(|count| *count > 0), "{served:?}");
     assert!(cluster.state().replica_reads.is_empty(), "no read uses ReadIndex");
-    assert_eq!(client.scan_with("", "", 9, ReadOptions::stale(BOUND)).await.unwrap().len(), 1);
+    let stale = client.with_consistency(ReadFrom::Stale(BOUND));
+    assert_eq!(stale.scan("", "", 9).await.unwrap().len(), 1);
     let keys = vec![Bytes::from("k")];
-    let values = client.batch_get_with(keys, ReadOptions::stale(BOUND)).await.unwrap();
+    let values = stale.batch_get(keys).await.unwrap();
     assert_eq!(values[0].1, Some(Bytes::from("v")));
 }
 
@@ -50,14 +51,14 @@ async fn too_stale_replica_falls_back_to_the_leader() {
     }
     let before = cluster.state().requests;
     for _ in 0..32 {
-        get(&client, ReadOptions::stale(BOUND)).await.unwrap();
+        get(&client, BOUND).await.unwrap();
     }
     let requests = cluster.state().requests - before;
     assert!((32..=64).contains(&requests), "{requests} requests: two at most for each read");
     assert_eq!(served(&cluster)[1..], [0, 0]);
     // With a wider bound, the followers serve reads again.
     for _ in 0..32 {
-        get(&client, ReadOptions::stale(Duration::from_secs(120))).await.unwrap();
+        get(&client, Duration::from_secs(120)).await.unwrap();
     }
     assert!(served(&cluster)[1] + served(&cluster)[2] > 0);
 }
@@ -71,17 +72,14 @@ async fn stale_reads_work_without_a_leader() {
     cluster.set_leader(1, None);
     cluster.state().staleness_ms.insert(StoreId(2), 60_000);
     for _ in 0..8 {
-        let value = get(&client, ReadOptions::stale(BOUND)).await.unwrap();
+        let value = get(&client, BOUND).await.unwrap();
         assert_eq!(value, Some(Bytes::from("v")), "s3 is fresh enough");
     }
     // Once no replica is fresh enough, the read times out.
     cluster.state().staleness_ms.insert(StoreId(3), 60_000);
-    let options =
-        ReadOptions { deadline: Some(Duration::from_millis(600)), ..ReadOptions::stale(BOUND) };
-    let error = get(&client, options).await.unwrap_err();
+    let hurried = client.with_deadline(Duration::from_millis(600));
+    let error = get(&hurried, BOUND).await.unwrap_err();
     assert!(matches!(error, Error::Timeout { .. }), "{error}");
     // A bound of zero is enforced too: only the leader could serve this read.
-    let zero_bound =
-        ReadOptions { deadline: options.deadline, ..ReadOptions::stale(Duration::ZERO) };
-    assert!(get(&client, zero_bound).await.is_err());
+    assert!(get(&hurried, Duration::ZERO).await.is_err());
 }

@@ -403,7 +403,7 @@ async fn a_count_asks_every_region_before_the_first_has_responded() {
 }
 
 #[tokio::test]
-async fn an_older_store_cannot_ignore_an_alignment_or_a_page() {
+async fn commits_are_aligned_in_one_region_and_in_several() {
     let cluster = MockCluster::new(&["g", "p"]);
     let client = cluster.client().await.with_aligned_commits(11).unwrap();
     assert!(client.with_aligned_commits(12).is_err());
@@ -412,8 +412,6 @@ async fn an_older_store_cannot_ignore_an_alignment_or_a_page() {
         keys.iter().for_each(|key| txn.put(*key, "1").unwrap());
         let at = txn.commit().await.unwrap();
         assert_eq!(at.as_u64() % 2_048, 0);
-        let refusal = client.snapshot(at).count(Default::default()).await.unwrap_err();
-        assert!(refusal.to_string().contains("upgrade the cluster"), "{refusal}");
     }
 }
 

@@ -17,12 +17,10 @@ use quorate_client::{
 };
 use quorate_proto::wire::change_feed::read_response::Result as ReadResult;
 use quorate_proto::wire::change_feed::{Page, Position, ReadRequest};
-use quorate_proto::wire::tikvpb::batch_commands_request::Request;
+use quorate_proto::wire::metapb;
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use quorate_proto::wire::tikvpb::batch_commands_response::Response;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
-use quorate_proto::wire::{metapb, tikvpb as public};
-use quorate_proto::{Region, StoreId, Tso, memcomparable, transcode};
+use quorate_proto::{Region, StoreId, Tso, memcomparable};
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::time::sleep;
 
@@ -100,12 +98,7 @@ impl VirtualCluster {
             }
             return ResponseCmd::ScanLock(Box::default());
         }
-        let request: public::batch_commands_request::Request =
-            transcode(&Request { cmd: Some(request) }).unwrap();
-        let cmd = Some(state.mvcc.serve(request.cmd.unwrap(), fresh_ts));
-        let response: Response =
-            transcode(&public::batch_commands_response::Response { cmd }).unwrap();
-        response.cmd.unwrap()
+        state.mvcc.serve(request, fresh_ts)
     }
 }
 

@@ -16,13 +16,9 @@ use quorate_client::{
     Client, ClientOptions, RegionInfo, Result,
     simulation::{self, Environment, SendError, TxnLimits},
 };
-use quorate_proto::wire::tikvpb::batch_commands_request::request::{
-    Cmd as PublicCmd, Cmd as RequestCmd,
-};
-use quorate_proto::wire::tikvpb::batch_commands_request::{Request, Request as PublicRequest};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
-use quorate_proto::wire::tikvpb::batch_commands_response::{Response, Response as PublicResponse};
-use quorate_proto::{StoreId, Tso, transcode};
+use quorate_proto::{StoreId, Tso};
 
 use crate::{
     cluster::{MockCluster, Shared},
@@ -53,17 +49,13 @@ impl VirtualLink {
         if self.state.lock().unwrap().stores_are_unreachable {
             return Err(SendError::Unreachable);
         }
-        let request: PublicRequest = transcode(&Request { cmd: Some(request) }).unwrap();
-        let command = match request.cmd.unwrap() {
+        let command = match request {
             // The mock stores ignore operation ids.
-            PublicCmd::Once(once) => once.write.unwrap().cmd.unwrap(),
+            RequestCmd::Once(once) => once.write.unwrap().cmd.unwrap(),
             command => command,
         };
         match (Store { id, state: Arc::clone(&self.state) }).handle(command) {
-            Handled::Answer(cmd) => {
-                let response: Response = transcode(&PublicResponse { cmd: Some(cmd) }).unwrap();
-                Ok(response.cmd.unwrap())
-            }
+            Handled::Answer(cmd) => Ok(cmd),
             Handled::Nothing => {
                 tokio::time::sleep_until(deadline.into()).await;
                 Err(SendError::TimedOut)

@@ -137,7 +137,7 @@ impl BackendQuota {
 
     /// Keeps the last known state if placement does not respond, as the stores do.
     async fn fetch(&self) {
-        match self.context.client.placement().quota_usage().await {
+        match self.context.client.placement().quotas().await {
             Ok(all) => {
                 let mut known = self.known.lock();
                 let last_size = known.as_ref().map_or(0, |known| known.size);

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_client::{Client, Isolation, ReadOptions, Swap, TxnResult};
+use quorate_client::{Client, Isolation, ReadFrom, Swap, TxnResult};
 use quorate_test_support::BackgroundCommand;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -54,8 +54,8 @@ pub(crate) async fn call_sdk(client: &Client, request: Request<'_>) -> Reply {
     let mut reply = Reply::default();
     let found = match request {
         Request::Get { key, follower } => {
-            let options = if follower { ReadOptions::follower() } else { ReadOptions::default() };
-            client.get_with(key.to_owned(), options).await
+            let from = if follower { ReadFrom::Follower } else { ReadFrom::Leader };
+            client.with_consistency(from).get(key.to_owned()).await
         }
         Request::Swap { key, expected, value } => {
             let expected = (!expected.is_empty()).then(|| Bytes::from(expected.to_owned()));

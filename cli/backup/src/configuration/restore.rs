@@ -114,7 +114,7 @@ impl ConfigurationRestore {
         let changes = saved
             .quotas
             .iter()
-            .map(async |quota| placement.update_quota(&quota_change(quota)).await.map(drop));
+            .map(async |quota| placement.change_quota(&quota_change(quota)).await.map(drop));
         stream::iter(changes).buffer_unordered(CONCURRENT_CHANGES).try_collect::<()>().await?;
         restored.extend((!saved.quotas.is_empty()).then(|| plural(saved.quotas.len(), "quota")));
 

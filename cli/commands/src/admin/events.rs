@@ -90,7 +90,7 @@ pub async fn fetch_retained(
     request: EventsRequest,
 ) -> CliResult<Vec<Event>> {
     let mut events = Vec::new();
-    let mut stream = placement.full_events(request).await?;
+    let mut stream = placement.events(request).await?;
     loop {
         let next = tokio::time::timeout_at(placement.deadline().into(), stream.message()).await;
         match next.map_err(stream_error)?.map_err(stream_error)? {
@@ -117,7 +117,7 @@ pub async fn follow(
     let mut attempts = 0;
     let (mut names, mut names_expire) = (Names::default(), Instant::now());
     loop {
-        let mut stream = placement.full_events(request).await?;
+        let mut stream = placement.events(request).await?;
         let end_reason = loop {
             match stream.message().await {
                 Ok(Some(event)) => {

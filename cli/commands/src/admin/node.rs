@@ -89,7 +89,8 @@ async fn remove(args: NodeRemoveArgs) -> CliResult {
         losses::confirm_removal(&placement, &report, id).await?;
     }
     let request = RemoveStoreRequest { store_id: id.get(), cancel, dead, with_store_id: 0, shrink };
-    let replicas = placement.remove_node(request).await.map_err(|it| report.names().failure(it))?;
+    let replicas =
+        placement.remove_store(request).await.map_err(|it| report.names().failure(it))?;
     output::note(&match (cancel, present) {
         (true, _) => format!("removal cancelled: {name} stays"),
         (false, None) => format!("{name} has been removed already"),

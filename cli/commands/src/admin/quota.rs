@@ -94,7 +94,7 @@ pub async fn quota(command: QuotaCommand) -> CliResult {
     let (change, is_confirmed, common) = match command {
         QuotaCommand::List(common) => {
             let (all, format) = (
-                common.connection.placement_client().await?.quota_usage().await?,
+                common.connection.placement_client().await?.quotas().await?,
                 common.output_args.format(),
             );
             return output::emit(&table(&all, format).render(format));
@@ -116,14 +116,14 @@ pub async fn quota(command: QuotaCommand) -> CliResult {
     };
     let mut placement = common.connection.placement_client().await?;
     if !is_confirmed
-        && let Some(old) = find(&placement.quota_usage().await?, &change)
+        && let Some(old) = find(&placement.quotas().await?, &change)
         && let Some(effect) = loosening(old, &change)
     {
         terminal::require_consent(&effect).await?;
         // The wait for the answer must not count towards `--timeout`.
         placement = common.connection.placement_client().await?;
     }
-    let all = placement.update_quota(&change).await?;
+    let all = placement.change_quota(&change).await?;
     if let Some(keys) = change.keys.filter(|it| !change.remove && quota::scope(it) == Scope::Plain)
     {
         let subject = ("this quota".to_owned(), KeyRange::with_prefix(&keys.prefix));

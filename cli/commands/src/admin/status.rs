@@ -59,7 +59,7 @@ pub async fn status(args: &StatusArgs) -> CliResult {
     let (report, clock, quotas) = tokio::join!(
         ClusterReport::fetch(&placement),
         ClockLead::measure(&placement),
-        placement.quota_usage()
+        placement.quotas()
     );
     let mut report = with_recovery_hint(report.map_err(Into::into), &args.connection).await?;
     report.quotas = quotas.unwrap_or_default();

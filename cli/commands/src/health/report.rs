@@ -39,7 +39,7 @@ impl ClusterReport {
     /// # Errors
     /// No placement leader responds, or the leader rejects the request or is too old.
     pub async fn fetch(placement: &PlacementClient) -> Result<Self, Error> {
-        let mut resilience = match placement.full_resilience().await {
+        let mut resilience = match placement.resilience().await {
             Ok(resilience) => resilience,
             Err(error @ Error::Refused { .. }) if !error.is_permission_denied() => {
                 check_release(placement).await?;

@@ -1,7 +1,7 @@
 //! `quorate kv checksum`. The checksum depends only on the pairs, not on whether they are stored as
 //! raw or as transactional keys.
 
-use quorate_client::{Checksum, ReadOptions};
+use quorate_client::{Checksum, ReadFrom};
 use serde_json::json;
 
 use super::progress::FileProgress;
@@ -27,7 +27,7 @@ pub(super) async fn checksum(args: ChecksumArgs, cluster: &LazyClient) -> CliRes
     let range = args.range.non_empty_range()?;
     let format = args.output_args.format();
     wildcard::check_prefix(cluster, args.view, args.range.prefix.as_deref()).await?;
-    let view = args.view.open(cluster.client().await?, ReadOptions::default()).await?;
+    let view = args.view.open(cluster.client().await?, ReadFrom::Leader).await?;
     let sum = match view.timestamp() {
         None => view.client.checksum(range.clone()).await?,
         // Stores compute checksums only for raw keys.

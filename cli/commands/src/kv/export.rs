@@ -110,7 +110,7 @@ pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult 
     let ExportState { records, bytes, snapshot, is_incomplete, .. } = match &stream {
         Some(file) => {
             let no_checkpoint = &mut FileCheckpoint::default();
-            let view = args.view.open(client, args.from.options()).await?;
+            let view = args.view.open(client, args.from.replica()).await?;
             args.copy(
                 &view,
                 range.clone(),
@@ -215,7 +215,7 @@ impl ExportArgs {
         progress: &mut FileProgress,
     ) -> CliResult<ExportState> {
         // Reject a bad --at before creating a file.
-        let mut view = self.view.open(client, self.from.options()).await?;
+        let mut view = self.view.open(client, self.from.replica()).await?;
         let failed = |error| self.write_error(error);
         // Replace the target of a symlink, not the link itself.
         let path = self.file.canonicalize().unwrap_or_else(|_| self.file.clone());

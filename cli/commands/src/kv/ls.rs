@@ -5,7 +5,7 @@
 //! `--sizes`, the stores count the raw keys that it skips. Transactional keys have to be read.
 
 use bytes::Bytes;
-use quorate_client::{Client, ReadOptions};
+use quorate_client::{Client, ReadFrom};
 use quorate_proto::KeyRange;
 use quorate_proto::keys::KeyKind;
 use serde_json::json;
@@ -56,7 +56,7 @@ pub(super) async fn ls(args: LsArgs, cluster: &LazyClient) -> CliResult {
     let range = KeyRange::with_prefix(&prefix);
     let kind = args.view.kind();
     wildcard::check_prefix(cluster, args.view, args.prefix.as_deref()).await?;
-    let view = cluster.view(args.view, ReadOptions::default()).await?;
+    let view = cluster.view(args.view, ReadFrom::Leader).await?;
     let (view, counter) = if args.sizes {
         (view.clone(), Some(Counter::new(&view.client, kind, &range).await?))
     } else {

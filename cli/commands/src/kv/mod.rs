@@ -43,7 +43,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_client::{Client, ReadOptions, Timestamp, Transaction, Ttl};
+use quorate_client::{Client, ReadFrom, Timestamp, Transaction, Ttl};
 use quorate_proto::key;
 use quorate_proto::keys::KeyKind;
 use serde_json::{Value, json};
@@ -364,10 +364,10 @@ impl LazyClient {
     }
 
     /// Opens the view that a command reads.
-    async fn view(&self, args: ViewArgs, options: ReadOptions) -> CliResult<ReadView> {
+    async fn view(&self, args: ViewArgs, from: ReadFrom) -> CliResult<ReadView> {
         let client = self.client().await?;
         match (self.transaction(), args.at) {
-            (None, _) => args.open(client, options).await,
+            (None, _) => args.open(client, from).await,
             (Some(transaction), None) => Ok(ReadView::of_transaction(client, transaction)),
             (Some(_), Some(_)) => Err(CliFailure::error(
                 "a transaction reads as of its `begin`: omit --at, or `commit` or `rollback` first",
@@ -450,7 +450,7 @@ async fn get(
     options: &KvArgs,
 ) -> CliResult {
     let (client, key, timer) = options.begin(lazy_client, text, view.kind()).await?;
-    let value = lazy_client.view(view, from.options()).await?.get(key.clone()).await?;
+    let value = lazy_client.view(view, from.replica()).await?.get(key.clone()).await?;
     timer.report();
     let Some(value) = value else {
         let detail = match view.at {

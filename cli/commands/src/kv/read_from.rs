@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{ReadFrom, ReadOptions};
+use quorate_client::ReadFrom;
 
 /// Default staleness bound of a stale read.
 const DEFAULT_STALENESS: Duration = Duration::from_secs(10);
@@ -19,9 +19,9 @@ pub(crate) struct ReadFromArgs {
 }
 
 impl ReadFromArgs {
-    /// Returns the SDK's read options.
-    pub(crate) fn options(self) -> ReadOptions {
-        ReadOptions { from: self.from, deadline: None }
+    /// Returns the replica that serves the reads.
+    pub(crate) fn replica(self) -> ReadFrom {
+        self.from
     }
 
     /// Returns the given flags that cannot be combined with `--txn`.

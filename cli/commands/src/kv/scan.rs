@@ -42,7 +42,7 @@ pub(crate) struct ScanArgs {
 pub(super) async fn scan(args: ScanArgs, lazy_client: &LazyClient) -> CliResult {
     let range = args.range.parse()?;
     wildcard::check_prefix(lazy_client, args.view, args.range.prefix.as_deref()).await?;
-    let view = lazy_client.view(args.view, args.from.options()).await?;
+    let view = lazy_client.view(args.view, args.from.replica()).await?;
     let view = if args.keys_only { view.without_values() } else { view };
     let mut pages = ScanOutput::new(args.output_args.format());
     pages.keys_only = args.keys_only;

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::bulk::BulkRecord;
 use quorate_client::{
-    Client, Error, KvPair, ReadOptions, Snapshot, Timestamp, Transaction, TxnError, TxnResult,
+    Client, Error, KvPair, ReadFrom, Snapshot, Timestamp, Transaction, TxnError, TxnResult,
 };
 use quorate_proto::KeyRange;
 
@@ -37,13 +37,13 @@ impl ViewArgs {
         self.keys.kind()
     }
 
-    /// Opens the view. `options` apply to raw keys.
-    pub(super) async fn open(self, client: &Client, options: ReadOptions) -> CliResult<ReadView> {
+    /// Opens the view. `from` applies to raw keys.
+    pub(super) async fn open(self, client: &Client, from: ReadFrom) -> CliResult<ReadView> {
         match self.at {
             Some(at) => {
                 ReadView::at(client, at.resolve(client.placement().timestamp().await?)?).await
             }
-            None => ReadView::newest(&client.with_consistency(options.from), self.kind()).await,
+            None => ReadView::newest(&client.with_consistency(from), self.kind()).await,
         }
     }
 }

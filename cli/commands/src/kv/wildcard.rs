@@ -3,7 +3,7 @@
 //! A key may end in `*`. So a command fails only if it would find nothing, while there are keys
 //! that the wildcard would match. `\x2a` is always a plain character.
 
-use quorate_client::ReadOptions;
+use quorate_client::ReadFrom;
 use quorate_proto::KeyRange;
 
 use super::view::ViewArgs;
@@ -45,7 +45,7 @@ async fn check(
 ) -> CliResult {
     let Some(stem) = text.strip_suffix('*') else { return Ok(()) };
     let meant = KeyRange::with_prefix(&parse_bytes(stem, "prefix")?);
-    let view = cluster.view(view, ReadOptions::default()).await?;
+    let view = cluster.view(view, ReadFrom::Leader).await?;
     // A failed read changes nothing, because the command may need fewer permissions.
     if matches!(view.first_key(selected).await, Ok(None))
         && matches!(view.first_key(meant).await, Ok(Some(_)))

@@ -224,7 +224,7 @@ async fn regions(State(source): Source, Query(query): Query<RegionsQuery>) -> Ap
         offset: query.offset,
         limit: PAGE_SIZE,
     };
-    let page = client.full_list_regions(request).await.map_err(http_error)?;
+    let page = client.list_regions(request).await.map_err(http_error)?;
     let names = source.names(Duration::MAX).await;
     let found: Vec<(RegionInfo, ListedRegion)> =
         page.regions.into_iter().filter_map(|it| Some((parse(&it)?, it))).collect();

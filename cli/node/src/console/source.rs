@@ -133,7 +133,7 @@ impl ConsoleSource {
             async { Ok(ClockLead::measure(client).await) },
             client.schedulers(),
             client.operators(0, true),
-            client.quota_usage(),
+            client.quotas(),
             client.gc_holds()
         )?;
         self.sampler.set_stores(&report.status);

@@ -6,7 +6,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::{Client, ClientOptions, ReadOptions};
+use quorate_client::{Client, ClientOptions, ReadFrom};
 use quorate_commands::cluster::probe;
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::output;
@@ -59,10 +59,10 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
 
     let baseline = measure(&mut cluster, &load, None, "no scans").await?;
     let leaders =
-        measure(&mut cluster, &load, Some(ReadOptions::default()), "scans from leaders").await?;
+        measure(&mut cluster, &load, Some(ReadFrom::Leader), "scans from leaders").await?;
     let before = scans_served(&cluster, &name)?;
     let learners =
-        measure(&mut cluster, &load, Some(ReadOptions::learner()), "scans from learners").await?;
+        measure(&mut cluster, &load, Some(ReadFrom::Learner), "scans from learners").await?;
     let served = scans_served(&cluster, &name)?.saturating_sub(before);
     cluster.screen.clear();
     let regions = cluster.regions().await?;
@@ -136,12 +136,12 @@ struct WriteSample {
 async fn measure(
     cluster: &mut DemoCluster,
     load: &CheckedLoad,
-    read_options: Option<ReadOptions>,
+    read_from: Option<ReadFrom>,
     what: &str,
 ) -> CliResult<WriteSample> {
-    let scanner = match read_options {
-        Some(read_options) => {
-            Some(Scanner::start(cluster.local.cluster().placement_addresses(), read_options)?)
+    let scanner = match read_from {
+        Some(read_from) => {
+            Some(Scanner::start(cluster.local.cluster().placement_addresses(), read_from)?)
         }
         None => None,
     };
@@ -184,7 +184,7 @@ struct Scanner {
 }
 
 impl Scanner {
-    fn start(placement: Vec<String>, read_options: ReadOptions) -> CliResult<Self> {
+    fn start(placement: Vec<String>, read_from: ReadFrom) -> CliResult<Self> {
         let (stop, full_scans) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let (stopped, count) = (Arc::clone(&stop), Arc::clone(&full_scans));
         let work = move || {
@@ -192,7 +192,7 @@ impl Scanner {
                 tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(
                     |error| CliFailure::error(format!("cannot start scan runtime: {error}")),
                 )?;
-            runtime.block_on(scan(placement, read_options, &stopped, &count))
+            runtime.block_on(scan(placement, read_from, &stopped, &count))
         };
         let thread = std::thread::Builder::new()
             .name("scans".to_owned())
@@ -221,11 +221,12 @@ const PAGE: usize = 1_000;
 
 async fn scan(
     placement: Vec<String>,
-    read_options: ReadOptions,
+    read_from: ReadFrom,
     stop: &AtomicBool,
     full_scans: &AtomicU64,
 ) -> CliResult<(u64, Option<u64>)> {
     let client = Client::connect(&placement, ClientOptions::default()).await?;
+    let client = client.with_consistency(read_from);
     let (mut all, mut min_pairs) = (0, None);
     loop {
         let (mut start, mut pairs) = (Bytes::new(), 0);
@@ -233,7 +234,7 @@ async fn scan(
             if stop.load(Ordering::Relaxed) {
                 return Ok((all, min_pairs));
             }
-            let page = client.scan_with(start.clone(), Bytes::new(), PAGE, read_options).await?;
+            let page = client.scan(start.clone(), Bytes::new(), PAGE).await?;
             pairs += page.len() as u64;
             all += page.len() as u64;
             let Some((last, _)) = page.last().filter(|_| page.len() == PAGE) else { break };

@@ -103,7 +103,7 @@ async fn wait_for_groups(
 /// Does what `quorate node remove` does, and waits for the process to exit.
 async fn remove_oldest_node(cluster: &mut NodeCluster, load: &CheckedLoad) -> CliResult {
     let mut node = cluster.local.remove(0);
-    let listed = cluster.placement.full_resilience().await?.nodes;
+    let listed = cluster.placement.resilience().await?.nodes;
     let store_id = listed.iter().find(|it| it.address == node.address).map(|it| it.store_id);
     let store_id =
         store_id.ok_or_else(|| CliFailure::error(format!("{} is not listed", node.address)))?;

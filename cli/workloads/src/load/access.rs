@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_client::{Client, ReadOptions, TxnError, TxnResult};
+use quorate_client::{Client, ReadFrom, TxnError, TxnResult};
 
 use super::KvKind;
 
@@ -22,10 +22,10 @@ pub(super) async fn get(
     client: &Client,
     kind: KvKind,
     key: Bytes,
-    options: ReadOptions,
+    from: ReadFrom,
 ) -> TxnResult<Option<Bytes>> {
     match kind {
-        KvKind::Raw => Ok(client.get_with(key, options).await?),
+        KvKind::Raw => Ok(client.with_consistency(from).get(key).await?),
         KvKind::Transactional => {
             client.snapshot(client.placement().timestamp().await?).get(key).await
         }

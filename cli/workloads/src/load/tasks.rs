@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_client::{Client, ClientOptions, Dialer, Isolation, ReadOptions};
+use quorate_client::{Client, ClientOptions, Dialer, Isolation, ReadFrom};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::task::JoinSet;
@@ -106,9 +106,8 @@ async fn read(shared: Arc<LoadShared>, client: Client, seed: u64) {
             (at, history.key().clone(), history.floor())
         };
         // Leader and follower reads are both linearizable.
-        let read_options =
-            if turn % 3 == 0 { ReadOptions::follower() } else { ReadOptions::default() };
-        match access::get(&client, shared.options.kind, key, read_options).await {
+        let from = if turn % 3 == 0 { ReadFrom::Follower } else { ReadFrom::Leader };
+        match access::get(&client, shared.options.kind, key, from).await {
             Ok(found) => {
                 shared.reads.fetch_add(1, Ordering::Relaxed);
                 if let Err(violation) = range.lock()[at].check_read(floor, found.as_deref()) {

@@ -80,12 +80,6 @@ impl Fake {
         self.0.lock().responses_to_lose += 1;
     }
 
-    /// The former name of [`Self::lose_next_response`].
-    #[deprecated(since = "0.1.1", note = "renamed to `lose_next_response`")]
-    pub fn lose_next_answer(&self) {
-        self.lose_next_response();
-    }
-
     /// Discards the change history, so that lagging watchers get [`WatchEvent::Missed`].
     pub fn forget_changes(&self) {
         self.0.lock().state.forget_changes();

@@ -158,7 +158,7 @@ impl AgentDriver {
     async fn open_heartbeat_stream(&self, work: &mut DriverTasks) {
         let (reports, outbox) = mpsc::channel(MAX_QUEUED_REPORTS);
         let client = self.placement.client().await.clone();
-        let call = async move { client.store_heartbeat(ReceiverStream::new(outbox)).await };
+        let call = async move { client.heartbeat(ReceiverStream::new(outbox)).await };
         let orders = futures::stream::once(call)
             .map_err(|error| error.to_string())
             .map_ok(|orders| orders.map_err(|status| status.message().to_owned()))

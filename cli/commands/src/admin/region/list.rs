@@ -129,7 +129,7 @@ impl RegionListing {
             let end_key = chunk[chunk.len() - 1].region.range.end.clone();
             let request =
                 ListRegionsRequest { start_key, end_key, limit: u32::MAX, ..Default::default() };
-            match placement.full_list_regions(request).await {
+            match placement.list_regions(request).await {
                 Ok(page) => listing.sizes.extend(page.regions.iter().filter_map(|listed| {
                     Some((RegionId(listed.region.as_ref()?.id), RegionSize::from(listed)))
                 })),
