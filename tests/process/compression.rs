@@ -7,7 +7,6 @@ use crate::conditions::metric;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_writes_are_replicated_compressed() {
     let cluster = Cluster::start(ClusterShape { stores: 3, ..ClusterShape::small() }).await;
-    // A store accepts a value of this size only once it knows the cluster version.
     let value = r#"{"state":"shipped"}"#.repeat(100_000);
     cluster.client().await.put("orders", value).await.unwrap();
     let saved = |store| metric(store, "quorate_raft_compression_saved_bytes_total");

@@ -36,7 +36,6 @@ fn longest_key() -> Bytes {
 async fn an_operator_finds_a_hot_spot_and_sees_the_cluster_fail() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     cluster.quorate(&["settings", "set", "merge.enabled=off"]).with_code(0);
-    // The split is rejected until the stores learn that the cluster version allows long keys.
     eventually("the regions are split", RECOVERY_TIMEOUT, || async {
         let keys = vec![MARKUP.into(), "hot".into(), "read".into(), longest_key()];
         let request = SplitRegionRequest { keys, region_id: 0 };
