@@ -13,7 +13,7 @@ use quorate_client::{
 use super::{
     error::{Error, Result},
     large::LargeWrites,
-    layout::{self, Layout},
+    layout,
     limits::{Budget, Limits},
     record::decode_compaction,
     revision::{Revisions, Spacing},
@@ -54,7 +54,6 @@ pub struct Context {
     /// Like `client`, but its commits take no revisions.
     unaligned: Client,
     revisions: RwLock<Result<Revisions>>,
-    layout: RwLock<Layout>,
     imported: RwLock<i64>,
     unavailable: RwLock<Arc<Blocked>>,
     has_contact: AtomicBool,
@@ -75,7 +74,6 @@ impl Context {
             client,
             fine: aligned(Spacing::Fine),
             unaligned,
-            layout: RwLock::new(Layout::One),
             imported: RwLock::new(0),
             unavailable: RwLock::default(),
             has_contact: AtomicBool::new(false),
@@ -113,16 +111,6 @@ impl Context {
         if *current == Ok(revisions) {
             *current = Err(Error::NotServing(reason.to_owned()));
         }
-    }
-
-    /// Returns the rules by which the gateway writes.
-    pub fn layout(&self) -> Layout {
-        *self.layout.read()
-    }
-
-    /// Adopts the layout of the epoch.
-    pub fn set_layout(&self, layout: Layout) {
-        *self.layout.write() = layout;
     }
 
     /// Returns the last revision of the source whose import began the epoch, if one did. Nothing
@@ -171,11 +159,7 @@ impl Context {
 
     /// Returns the client for commits that change none of etcd's keys.
     pub fn bookkeeper(&self) -> &Client {
-        match self.layout() {
-            // An older gateway would take an unaligned commit for a foreign write.
-            Layout::One => &self.client,
-            Layout::Two { .. } => &self.unaligned,
-        }
+        &self.unaligned
     }
 
     /// Returns the [bookkeeper](Self::bookkeeper) for writes on which the life of leases depends.
@@ -186,10 +170,7 @@ impl Context {
     /// Returns the revision that was current at `at`, a timestamp that this gateway has fetched:
     /// the last one that placement had allocated to a write.
     pub fn revision_at(&self, revisions: Revisions, at: Timestamp) -> i64 {
-        revisions.revision(match self.layout() {
-            Layout::One => at,
-            Layout::Two { steady_from } => at.min(self.io().last_block().max(steady_from)),
-        })
+        revisions.revision(at.min(self.io().last_block()))
     }
 
     /// Returns a revision that is at least as high as any that a gateway has returned.

@@ -158,12 +158,10 @@ impl From<SdkError> for Error {
             (ErrorCategory::Undetermined | ErrorCategory::Partial, _) => Self::Undetermined(text),
             (_, SdkError::Partial { first, .. }) => Self::from(*first),
             (ErrorCategory::DiskFull | ErrorCategory::QuotaExceeded, _) => Self::NoSpace(text),
-            (ErrorCategory::VersionTooLow, SdkError::InvalidArgument(_)) => {
-                Self::Other(Code::InvalidArgument, text)
-            }
-            // A store that was cut off while the version was raised will soon learn of it.
-            (ErrorCategory::VersionTooLow, _) => Self::NotServing(text),
-            (ErrorCategory::Forked | ErrorCategory::WrongCluster, _) => Self::NotServing(text),
+            (
+                ErrorCategory::VersionTooLow | ErrorCategory::Forked | ErrorCategory::WrongCluster,
+                _,
+            ) => Self::NotServing(text),
             (ErrorCategory::Timeout | ErrorCategory::Unavailable, _) => Self::Timeout(text),
             (ErrorCategory::NoQuorum, _) => Self::NoLeader,
             (ErrorCategory::InvalidArgument, _) => Self::Other(Code::InvalidArgument, text),
@@ -215,8 +213,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_store_with_an_older_cluster_version_is_only_unavailable() {
-        let reason = "aligned commits need a newer cluster version".to_owned();
+    fn a_cluster_below_the_floor_is_only_unavailable() {
+        let reason = quorate_proto::reason::cluster_below_floor("the cluster has version 18");
         let error = Error::from(SdkError::Refused { operation: "commit", reason });
         assert_eq!((error.code(), error.is_undetermined()), (Code::Unavailable, false));
     }

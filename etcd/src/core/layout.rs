@@ -11,7 +11,7 @@
 //! | `i/` lease key | a marker that the key may be attached to the lease |
 //! | `k/` key | a client's key, as a [record](super::record) |
 //! | `m/` member | a gateway |
-//! | `m/` member `2` | a copy of that record, by a gateway that waits for [layout 2](Layout) |
+//! | `m/` member `2` | a copy of that record, which releases up to 0.1.8 wrote in layout 1 |
 //! | `m/` member `n` | the store of that gateway's node, if any |
 //! | `p/` | the pulse, which records outages for the leases |
 //! | `q/` id | the quiet watchers of a gateway process |
@@ -22,7 +22,6 @@
 use std::sync::LazyLock;
 
 use bytes::{Buf, Bytes};
-use quorate_client::Timestamp;
 use quorate_proto::KeyRange;
 use quorate_proto::keys::{ETCD_PREFIX, KeyKind};
 
@@ -48,20 +47,6 @@ const RENEWAL: &[u8] = b"r/";
 /// Follows the client's key in an order marker. No client key may end like one.
 const ORDER: &[u8] = b"\0\xffquorate/order\xff";
 
-/// The rules by which gateways write (`docs/design/etcd.md#attaching-keys`). They read the data of
-/// both layouts alike.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Layout {
-    /// Every commit has a revision, every lease has a renewal record, and the index is exact.
-    One,
-    /// Only changes of keys and of the epoch have revisions. A grant is its lease's first renewal,
-    /// and the index may have entries of keys that are not attached.
-    Two {
-        /// Until then, the current revision advances with time, as in layout 1.
-        steady_from: Timestamp,
-    },
-}
-
 /// The meaning of a stored key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoredKey {
@@ -75,7 +60,7 @@ pub enum StoredKey {
     Index(i64, Bytes),
     /// A gateway.
     Member(u64),
-    /// A gateway that supports layout 2.
+    /// The copy of a gateway's record in data of layout 1. It is deleted once it is outdated.
     Readiness(u64),
     /// The store of a gateway's node.
     MemberStore(u64),
@@ -218,11 +203,6 @@ pub fn member_key(member: u64) -> Bytes {
 /// Returns the range of all gateways' records.
 pub fn members() -> KeyRange {
     section(MEMBER)
-}
-
-/// Returns the key with which a gateway shows that it supports layout 2.
-pub fn readiness_key(member: u64) -> Bytes {
-    [&member_key(member)[..], b"2"].concat().into()
 }
 
 /// Returns the key that names the store of a gateway's node.

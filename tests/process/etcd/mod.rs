@@ -12,6 +12,7 @@ mod forks;
 mod import;
 mod kv;
 pub(crate) mod large_revisions;
+pub(crate) mod layout_1;
 mod leases;
 mod members;
 mod proxies;

@@ -9,12 +9,10 @@ use quorate_client::{
 };
 
 use super::history;
-use super::spacing::check_supported;
 use super::state::{Closure, DELETED, Epoch};
-use super::upgrade::stores_support_layout_2;
 use crate::core::context::{Context, Identity};
 use crate::core::error::{Code, Error, Result};
-use crate::core::layout::{self, Layout};
+use crate::core::layout;
 use crate::core::limits::Limits;
 use crate::core::revision::Spacing;
 
@@ -47,7 +45,6 @@ impl Claim {
         decide: &(dyn Fn(&Epoch, bool) -> Result<Closure> + Sync),
     ) -> Result<Epoch> {
         let cluster_id = self.context.identity.cluster_id;
-        check_supported(&self.context, wanted).await?;
         found(&self.context, Spacing::Default).await?;
         let taken = self.context.client.transaction(|txn| async move {
             let epoch = read(&txn, cluster_id).await?.unwrap_or_else(|| Epoch::new(cluster_id));
@@ -56,10 +53,7 @@ impl Claim {
             (epoch.closure, epoch.owner) = (Some(decide(&epoch, has_data)?), self.owner);
             write(&txn, &epoch).map(|()| epoch)
         });
-        let epoch = taken.await?;
-        // A restore can bring fine revisions into a cluster whose version lacks them.
-        check_supported(&self.context, epoch.next_spacing()).await?;
-        Ok(epoch)
+        Ok(taken.await?)
     }
 
     pub(crate) async fn snapshot(&self) -> Result<Snapshot> {
@@ -100,7 +94,7 @@ impl Claim {
     }
 
     /// Opens a new epoch, and returns its first revision, which `base` chooses. `imported` is the
-    /// last revision of an import's source, or 0. The data must be valid in layout 1.
+    /// last revision of an import's source, or 0.
     pub(crate) async fn open(
         &self,
         imported: i64,
@@ -108,15 +102,12 @@ impl Claim {
     ) -> Result<i64> {
         history::close_gaps(&self.context).await?;
         self.write(&vec![(layout::seal_key(), Some(SEAL))]).await?;
-        let is_supported = stores_support_layout_2(&self.context).await?;
         let opened = self.context.client.transaction(|txn| async move {
             let epoch = self.check(&txn).await?;
             let base = base(&epoch, txn.start());
             let mut next = successor(&txn, &epoch, base).await?;
             next.imported = imported;
-            // Gateways of an older release may be waiting for an epoch of layout 1.
-            let is_layout_2 = is_supported && epoch.layout() != Layout::One;
-            write(&txn, &if is_layout_2 { next.with_layout_2() } else { next }).map(|()| base)
+            write(&txn, &next).map(|()| base)
         });
         Ok(opened.await?)
     }
@@ -134,11 +125,9 @@ const SEAL: Bytes = Bytes::from_static(b"seal");
 /// Creates the first epoch, unless there is a record or any data.
 pub(super) async fn found(context: &Context, spacing: Spacing) -> Result<()> {
     let cluster_id = context.identity.cluster_id;
-    // Stores refuse this call if the cluster version is too old.
     let _ = context.client.write_sequence(layout::seal_key(), None, vec![Some(SEAL)]).await?;
     history::close_gaps(context).await?;
     let was_wiped = history::may_have_had_epoch(context).await?;
-    let is_layout_2 = stores_support_layout_2(context).await?;
     let founded = context.transact_with(context.client.clone(), move |txn| async move {
         if read(&txn, cluster_id).await?.is_some() {
             return Ok(());
@@ -146,7 +135,7 @@ pub(super) async fn found(context: &Context, spacing: Spacing) -> Result<()> {
         let blank = Epoch::new(cluster_id).wanting(spacing);
         let base = if was_wiped { blank.unseen_revision(txn.start()) } else { 1 };
         let first = successor(&txn, &blank, base).await?;
-        Ok(write(&txn, &if is_layout_2 { first.with_layout_2() } else { first })?)
+        Ok(write(&txn, &first)?)
     });
     founded.await.map(drop)
 }
@@ -161,13 +150,11 @@ pub(super) async fn read(txn: &Transaction, cluster_id: u64) -> TxnResult<Option
     })
 }
 
-/// Returns a context in which a program that is no gateway can keep the books.
+/// Returns a context in which a program that is no gateway can keep the books. Fails if the data
+/// has a newer format.
 pub async fn outside_context(client: &Client) -> Result<Arc<Context>> {
-    let Claim { context, .. } = Claim::new(client);
-    if let Some(epoch) = read(&client.begin().await?, client.cluster_id()).await? {
-        context.set_layout(epoch.layout());
-    }
-    Ok(context)
+    read(&client.begin().await?, client.cluster_id()).await?;
+    Ok(Claim::new(client).context)
 }
 
 pub(super) fn write(txn: &Transaction, epoch: &Epoch) -> TxnResult<()> {

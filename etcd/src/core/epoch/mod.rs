@@ -72,10 +72,6 @@ pub async fn reset_reason(client: &Client) -> Result<Option<String>> {
 /// Founds the first epoch if necessary, and tells `context` whether to serve. Data without
 /// keys or leases first gets the `wanted` revisions. Never returns.
 pub async fn run(context: &Context, wanted: Spacing) {
-    futures::join!(monitor(context, wanted), upgrade::run(context));
-}
-
-async fn monitor(context: &Context, wanted: Spacing) {
     let must_choose = wanted == Spacing::Fine;
     let mut monitor =
         Monitor { context, must_choose, served: None, is_verified: false, published: None };
@@ -120,14 +116,7 @@ impl Monitor<'_> {
         let mut epoch = match (&self.served, stored) {
             (None, None) => return claim::found(context, Spacing::Default).await,
             (None, Some(stored)) => stored,
-            (Some(served), Some(stored))
-                if context.revisions().is_ok() && stored.continues(served) =>
-            {
-                if context.layout() != stored.layout() {
-                    // A gateway that learns of it late has reported revisions that others lack.
-                    context.io().allocate_block().await?;
-                    context.set_layout(stored.layout());
-                }
+            (Some(served), Some(stored)) if context.revisions().is_ok() && stored == *served => {
                 if self.is_verified {
                     return Ok(());
                 }
@@ -145,8 +134,11 @@ impl Monitor<'_> {
             }
         };
         if let Ok(Revisions { origin, .. }) = epoch.service() {
+            if !upgrade::advance(context, &epoch).await? {
+                return Ok(());
+            }
             let skipped = unavailable_ranges(context).await.ok_or(Error::NoLeader)?.all;
-            let is_served = self.served.as_ref().is_some_and(|it| epoch.continues(it));
+            let is_served = self.served.as_ref() == Some(&epoch);
             if is_served && !skipped.is_empty() {
                 return Ok(());
             }
@@ -157,7 +149,6 @@ impl Monitor<'_> {
                     return Ok(());
                 }
             } else {
-                context.set_layout(epoch.layout());
                 context.set_imported(epoch.imported);
                 (self.served, self.is_verified) = (Some(epoch.clone()), skipped.is_empty());
             }

@@ -64,13 +64,10 @@ pub async fn reset(client: &Client, options: ResetOptions) -> Result<Option<Rese
         }
         if let Some(epoch) = stored
             && let Ok(revisions) = epoch.service()
+            && claim.context().revision_at(revisions, txn.start()) > options.above
+            && history::find_break(claim.context(), revisions.origin, &[]).await?.is_none()
         {
-            claim.context().set_layout(epoch.layout());
-            if claim.context().revision_at(revisions, txn.start()) > options.above
-                && history::find_break(claim.context(), revisions.origin, &[]).await?.is_none()
-            {
-                return Ok(None);
-            }
+            return Ok(None);
         }
     }
     let epoch = claim

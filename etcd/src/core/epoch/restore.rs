@@ -7,7 +7,6 @@ use bytes::Bytes;
 use quorate_client::{Client, Timestamp, TxnResult, Versioned};
 
 use super::claim::{self, Claim};
-use super::spacing::check_supported;
 use super::state::Epoch;
 use crate::core::layout::{self, StoredKey};
 use crate::core::record::Record;
@@ -39,9 +38,6 @@ pub async fn admit_restored(
     let (claim, cluster_id) = (Claim::new(client), client.cluster_id());
     let saved = saved.map(|value| Versioned { value, commit_ts: Timestamp::from_u64(0) });
     let saved = &saved.map(|row| Epoch::parse(&row, None, cluster_id)).transpose()?;
-    if let Some(saved) = saved {
-        check_supported(claim.context(), saved.next_spacing()).await?;
-    }
     let merged = claim.context().client.transaction(|txn| async move {
         let stored = claim::read(&txn, cluster_id).await?.unwrap_or_else(|| Epoch::new(cluster_id));
         let mut epoch = stored.restored(saved.as_ref(), overwrites);

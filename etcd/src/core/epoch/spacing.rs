@@ -8,38 +8,18 @@
 
 use std::time::Duration;
 
-use quorate_proto::reason;
-use quorate_proto::version::{Feature, allows};
 use tracing::{info, warn};
 
-use super::claim::{self, refusal};
+use super::claim;
 use super::reset::finish_refining;
 use super::state::{Epoch, NOTICE_MS, REFINING};
 use crate::core::context::Context;
-use crate::core::error::{Code, Error, Result};
+use crate::core::error::Result;
 use crate::core::revision::Spacing;
-
-/// Fails if the cluster version does not allow revisions with this `spacing`.
-pub(super) async fn check_supported(context: &Context, spacing: Spacing) -> Result<()> {
-    let Some(placement) = context.io().placement().filter(|_| spacing == Spacing::Fine) else {
-        return Ok(());
-    };
-    if allows(placement.status().await?.cluster_version, Feature::FineRevisions) {
-        return Ok(());
-    }
-    Err(refusal(reason::version_too_low("fine revisions need", Feature::FineRevisions)))
-}
 
 /// Gives the data fine revisions if that is possible, and otherwise says why not. A gateway calls
 /// this once, before it serves. It can be repeated after an error.
 pub(super) async fn choose_fine(context: &Context) -> Result<()> {
-    match check_supported(context, Spacing::Fine).await {
-        Err(Error::Other(Code::FailedPrecondition, reason)) => {
-            warn!("fine_revisions has no effect: {reason}, and restart this gateway");
-            return Ok(());
-        }
-        checked => checked?,
-    }
     let Some(epoch) = close_if_empty(context).await? else {
         claim::found(context, Spacing::Fine).await?;
         // Another gateway may have founded it first.

@@ -9,7 +9,6 @@ use prost::Message;
 use quorate_client::{Timestamp, Versioned};
 
 use crate::core::error::{Error, Result};
-use crate::core::layout::Layout;
 use crate::core::revision::{Revisions, Spacing};
 
 /// 1 January 2026, before any real epoch. The offset of an epoch that began then exceeds the offsets
@@ -17,7 +16,11 @@ use crate::core::revision::{Revisions, Spacing};
 const CALENDAR_MS: i64 = 1_767_225_600_000;
 /// How far the clock of the cluster that a backup comes from may have been ahead: one day.
 const CLOCK_ERROR_MS: i64 = 86_400_000;
-/// The format of a record with [`Epoch::fine_offset`], which older releases refuse. It has layout 2.
+/// The format of a record whose data must be [upgraded](super::upgrade) before it is served.
+const LAYOUT_1_FORMAT: u32 = 1;
+/// The format of a record without [`Epoch::fine_offset`].
+const DEFAULT_FORMAT: u32 = 2;
+/// The format of a record with [`Epoch::fine_offset`].
 const FINE_FORMAT: u32 = 3;
 
 /// The time in which all gateways learn of a change of the record.
@@ -30,7 +33,7 @@ pub(super) const REFINING: &str = "a gateway is changing to fine revisions";
 /// The stored record.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Epoch {
-    /// The number of the layout, or [`FINE_FORMAT`].
+    /// One of the `*_FORMAT` constants. A gateway refuses a format that it does not know.
     #[prost(uint32, tag = "1")]
     format: u32,
     /// The [`Spacing::shift`] of `base` and `origin`.
@@ -56,7 +59,7 @@ pub(crate) struct Epoch {
     /// Why gateways do not serve.
     #[prost(oneof = "Closure", tags = "9, 10")]
     pub(crate) closure: Option<Closure>,
-    /// See [`Layout::Two`].
+    /// See [`Self::steady_from()`], or 0.
     #[prost(uint64, tag = "11")]
     steady_from: u64,
     /// The source's last revision if the epoch began with an import, and otherwise 0.
@@ -84,7 +87,7 @@ impl Epoch {
     pub(super) fn new(cluster_id: u64) -> Self {
         let shift = Spacing::Default.shift();
         let offset = -slots_in(CALENDAR_MS, Spacing::Default);
-        Self { format: 1, shift, cluster_id, offset, ..Self::default() }
+        Self { format: DEFAULT_FORMAT, shift, cluster_id, offset, ..Self::default() }
     }
 
     /// Returns the spacing of this epoch's own revisions.
@@ -144,6 +147,10 @@ impl Epoch {
         if epoch.origin == 0 {
             epoch.origin = row.commit_ts.as_u64();
         }
+        if epoch.steady_from != 0 {
+            // Other gateways can notice an upgrade only after its commit, which may have been slow.
+            epoch.steady_from = epoch.steady_from.max(noticed_by(row.commit_ts));
+        }
         Ok(epoch)
     }
 
@@ -154,28 +161,18 @@ impl Epoch {
         Self { origin, ..epoch }.numbering()
     }
 
-    pub(super) fn layout(&self) -> Layout {
-        match self.format {
-            2 | FINE_FORMAT => Layout::Two { steady_from: Timestamp::from_u64(self.steady_from) },
-            _ => Layout::One,
-        }
+    pub(super) fn has_layout_1(&self) -> bool {
+        self.format == LAYOUT_1_FORMAT
     }
 
-    /// Returns the record of an epoch that has layout 2 from its start.
-    pub(super) fn with_layout_2(self) -> Self {
-        Self { format: self.format.max(2), ..self }
-    }
-
-    /// Returns this record after a change to layout 2 at `now`. Revisions become steady only once
-    /// all gateways know, or one could report a higher revision than another does later.
+    /// Returns this record of layout 1 after a change to layout 2 at `now`.
     pub(super) fn upgraded(self, now: Timestamp) -> Self {
-        let steady_from = Timestamp { physical_ms: now.physical_ms + NOTICE_MS, logical: 0 };
-        Self { steady_from: steady_from.as_u64(), ..self.with_layout_2() }
+        Self { format: DEFAULT_FORMAT, steady_from: noticed_by(now), ..self }
     }
 
-    /// Returns true if this record differs from `served` in nothing but the layout.
-    pub(super) fn continues(&self, served: &Self) -> bool {
-        *self == Self { format: self.format, steady_from: self.steady_from, ..served.clone() }
+    /// Returns when the last gateway has stopped serving layout 1, if the epoch began with that.
+    pub(super) fn steady_from(&self) -> Option<Timestamp> {
+        (self.steady_from != 0).then(|| Timestamp::from_u64(self.steady_from))
     }
 
     /// Requires a reset, unless the epoch is closed already.
@@ -277,6 +274,11 @@ impl Epoch {
             Spacing::Fine => next.with_fine_offset(Some(own_offset)),
         }
     }
+}
+
+/// Returns the timestamp by which all gateways know of a change of the record at `at`.
+fn noticed_by(at: Timestamp) -> u64 {
+    Timestamp { physical_ms: at.physical_ms + NOTICE_MS, logical: 0 }.as_u64()
 }
 
 fn slot(at: Timestamp, spacing: Spacing) -> i64 {

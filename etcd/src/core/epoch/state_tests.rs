@@ -45,6 +45,44 @@ fn only_the_original_record_and_seal_are_served() -> Result<()> {
     Ok(())
 }
 
+/// Returns an open epoch as release 0.1.4 founded it.
+fn of_layout_1() -> Result<Epoch> {
+    let record = Epoch { format: 1, ..Epoch::new(CLUSTER).successor(1, at(0), at(0)) };
+    parse(&record, at(1), Some(at(0)), CLUSTER)
+}
+
+#[test]
+fn an_upgrade_keeps_the_revisions_and_is_steady_some_time_after_its_commit() -> Result<()> {
+    let old = of_layout_1()?;
+    assert!(old.has_layout_1());
+    let record = old.clone().upgraded(at(10));
+    // Gateways of 0.1.8 read this time from the record.
+    assert_eq!(record.steady_from(), Some(at(13)));
+    for (commit_ts, steady_from) in [(at(10), at(13)), (at(60), at(63))] {
+        let upgraded = parse(&record, commit_ts, Some(at(0)), CLUSTER)?;
+        assert!(!upgraded.has_layout_1());
+        assert_eq!(upgraded.steady_from(), Some(steady_from));
+        assert_eq!(upgraded.service()?, old.service()?);
+        assert_eq!(Epoch::numbering_from(&record.encode_to_vec(), commit_ts), old.numbering());
+    }
+    Ok(())
+}
+
+#[test]
+fn a_new_epoch_needs_no_upgrade_whatever_came_before_it() -> Result<()> {
+    let old = of_layout_1()?;
+    for before in [
+        Epoch::new(CLUSTER),
+        old.clone().broken("gap"),
+        old.clone().upgraded(at(5)).broken("gap"),
+        parse(&old, at(9), Some(at(9)), CLUSTER + 1)?,
+    ] {
+        let record = before.successor(before.unseen_revision(at(10)), at(10), at(10));
+        assert_eq!((record.format, record.steady_from()), (DEFAULT_FORMAT, None));
+    }
+    Ok(())
+}
+
 #[test]
 fn a_late_gateway_breaks_neither_a_newer_epoch_nor_an_import() -> Result<()> {
     let first = opened(&Epoch::new(CLUSTER), 1, 0)?;
@@ -119,7 +157,7 @@ fn fine_revisions_outlast_resets_restores_and_a_lost_record() -> Result<()> {
     let plain = opened(&Epoch::new(CLUSTER), 1, 0)?;
     let fine = opened(&Epoch::new(CLUSTER).wanting(Spacing::Fine), 1 << 50, 0)?;
     assert_eq!(plain.service()?.spacing, Spacing::Default);
-    assert!(fine.format > 2, "older gateways must refuse the record");
+    assert_eq!(fine.format, FINE_FORMAT);
     let seen = fine.service()?.revision(at(1_000));
     for closed in [
         fine.clone().broken("gap"),

@@ -33,7 +33,7 @@ use super::{
 use crate::{
     core::{
         error::{Error, Result},
-        layout::{self, Layout},
+        layout,
         revision::Revisions,
     },
     pb,
@@ -207,17 +207,11 @@ impl KeyTask {
         let revisions = self.queues.storage.context.revisions()?;
         let state = self.guessed_state(revisions)?;
         let announced = Vec::from_iter(self.announced.keys().copied());
-        let lease_changes = match self.queues.storage.context.layout() {
-            Layout::One => LeaseChanges::Forbidden,
-            Layout::Two { .. } => LeaseChanges::Allowed { announced: &announced },
-        };
         let evaluate = |changes| {
             state.clone().sequence(self.waiting.iter().map_while(Waiter::one_key_request), changes)
         };
-        let sequence = evaluate(lease_changes);
-        let may_announce = sequence.requests == 0
-            && lease_changes != LeaseChanges::Forbidden
-            && self.losses < MAX_LOSSES;
+        let sequence = evaluate(LeaseChanges::Allowed { announced: &announced });
+        let may_announce = sequence.requests == 0 && self.losses < MAX_LOSSES;
         let wanted = if may_announce { evaluate(LeaseChanges::Any).attached } else { Vec::new() };
         let needs_state = self.waiting.front().is_some_and(|it| it.key_use == Use::OnlyKey);
         self.uses_value |= sequence.uses_value;

@@ -38,13 +38,10 @@ const SEQUENCE_BYTES: usize = 1 << 20;
 pub(super) struct OneKey(pub(super) Option<pb::KeyValue>);
 
 /// The changes of a key's lease that a sequence may make.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug)]
 pub(super) enum LeaseChanges<'a> {
-    Forbidden,
     /// It may detach the key, and attach it to the leases for which it has been announced.
-    Allowed {
-        announced: &'a [i64],
-    },
+    Allowed { announced: &'a [i64] },
     /// It is evaluated only to find the leases to announce.
     Any,
 }
@@ -104,7 +101,7 @@ impl OneKey {
                         LeaseChanges::Allowed { announced }
                             if new == 0 || announced.contains(&new) => {}
                         LeaseChanges::Any => {}
-                        LeaseChanges::Allowed { .. } | LeaseChanges::Forbidden => break,
+                        LeaseChanges::Allowed { .. } => break,
                     }
                     if new != 0 && !sequence.attached.contains(&new) {
                         sequence.attached.push(new);

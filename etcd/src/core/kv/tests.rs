@@ -157,8 +157,7 @@ fn a_sequence_equals_its_requests_one_at_a_time() {
             let (state, before) = (OneKey(model.pairs.values().next().cloned()), model.revision);
             let lease = |model: &Model| model.pairs.values().map(|it| it.lease).sum::<i64>();
             let announced = [&[][..], &[1], &[1, 2]][seed as usize % 3];
-            let changes =
-                [LeaseChanges::Forbidden, LeaseChanges::Allowed { announced }][seed as usize % 2];
+            let changes = LeaseChanges::Allowed { announced };
             let (sequence, mut held) =
                 (state.clone().sequence(&requests, changes), vec![lease(&model)]);
             if sequence.values.is_empty() {
@@ -174,7 +173,6 @@ fn a_sequence_equals_its_requests_one_at_a_time() {
                 assert_eq!(whole(replay(request)), model.txn(request), "seed {seed}: {request:?}");
                 let new_lease = lease(&model);
                 if new_lease != old_lease {
-                    assert_ne!(changes, LeaseChanges::Forbidden, "seed {seed}");
                     let is_fenced =
                         sequence.attached.contains(&new_lease) && announced.contains(&new_lease);
                     assert!(new_lease == 0 || is_fenced, "seed {seed}: the index would be wrong");
@@ -306,10 +304,7 @@ fn a_large_value_has_a_sequence_of_its_own() {
     let stored =
         pb::KeyValue { key: "a".into(), create_revision: 1, version: 1, ..Default::default() };
     for waiting in [&requests[..], &requests[1..]] {
-        assert_eq!(
-            OneKey(Some(stored.clone())).sequence(waiting, LeaseChanges::Forbidden).requests,
-            1
-        );
+        assert_eq!(OneKey(Some(stored.clone())).sequence(waiting, LeaseChanges::Any).requests, 1);
     }
 }
 

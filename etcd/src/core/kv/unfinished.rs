@@ -191,7 +191,7 @@ fn decode(changes: Vec<Change>) -> Vec<(u64, Option<Deletion>)> {
     encoded.into_iter().map(|(id, bytes)| (id, bytes.and_then(parse))).collect()
 }
 
-/// Commits at a revision, because gateways of release 0.1.5 then ignore these keys.
+/// Writes `changes` atomically, and returns the commit timestamp.
 async fn commit(context: &Context, changes: Vec<Change>) -> Result<Timestamp> {
     let committed = context.transact(move |txn| {
         let buffered = changes.iter().cloned().try_for_each(|(key, value)| match value {

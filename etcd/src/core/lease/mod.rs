@@ -28,7 +28,7 @@ use self::revoke::Revocation;
 use self::timers::Timers;
 use super::context::Context;
 use super::error::{Code, Error, Result};
-use super::layout::{self, Layout, StoredKey};
+use super::layout::{self, StoredKey};
 use crate::pb;
 
 /// The most keep-alives of a stream that should share one commit.
@@ -93,17 +93,14 @@ impl Leases {
             id => id,
         };
         let writer = context.bookkeeper().on_behalf_of(client.clone());
-        let (client, layout) = (writer.clone(), context.layout());
+        let client = writer.clone();
         let granted = context.transact_with(writer, move |txn| {
             let snapshot = client.snapshot(txn.start());
             async move {
                 if request.id != 0 && Renewal::read(&snapshot, id).await?.is_some() {
                     return Err(Error::LeaseExists);
                 }
-                let [(grant_key, grant), (renewal_key, renewal)] = new_records(id, ttl);
-                if layout == Layout::One {
-                    txn.put(renewal_key, renewal)?;
-                }
+                let [(grant_key, grant), _] = new_records(id, ttl);
                 txn.put(grant_key, grant)?;
                 Ok(snapshot.timestamp())
             }

@@ -75,7 +75,8 @@ pub(crate) fn live_ttl(row: &Versioned) -> Option<i64> {
     Renewal::decode(&row.value, row.commit_ts).ok().filter(|it| !it.has_ended).map(|it| it.ttl)
 }
 
-/// Returns the grant and the renewal record of a new lease. Layout 2 needs only the grant.
+/// Returns the grant and the renewal record of a new lease. The grant counts as its first renewal,
+/// so the second record is needed only to replace an existing one.
 pub(crate) fn new_records(id: i64, ttl: i64) -> [(Bytes, Bytes); 2] {
     [layout::grant_key(id), layout::renewal_key(id)].map(|key| (key, encode(ttl.min(MAX_TTL))))
 }

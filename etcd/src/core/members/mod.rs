@@ -20,7 +20,7 @@ pub use self::roster::Member;
 use self::roster::{ABSENT_MS, Roster, encode};
 use super::context::{Context, RAFT_TERM};
 use super::error::{Error, Result};
-use super::layout::{self, Layout};
+use super::layout;
 use crate::pb;
 
 /// The version that clients see. They choose features by it, such as `RangeStream`.
@@ -58,19 +58,10 @@ pub async fn all(context: &Context) -> Result<BTreeMap<u64, Member>> {
 
 /// Removes a gateway from the list. If it runs, it returns with its next renewal.
 pub async fn remove(context: &Context, id: u64) -> Result<()> {
-    let keys = [layout::member_key(id), layout::readiness_key(id), layout::member_store_key(id)];
-    context.bookkeeper().write_blind(&keys.map(|key| (key, None))).await?;
+    let keys = [layout::member_key(id), layout::member_store_key(id)];
+    // The data may still have layout 1, in which an unaligned commit counts as a foreign write.
+    context.client.write_blind(&keys.map(|key| (key, None))).await?;
     Ok(())
-}
-
-/// Returns true if gateways run, and none of them is of a release that lacks layout 2.
-pub(super) async fn all_support_layout_2(context: &Context) -> Result<bool> {
-    let (_, records, roster) = read(context).await?;
-    let running = roster.members.iter().filter(|(_, member)| member.is_running);
-    let ready = running.map(|(&id, _)| {
-        records.get(&layout::readiness_key(id)) == records.get(&layout::member_key(id))
-    });
-    Ok(ready.reduce(|all, one| all && one).unwrap_or(false))
 }
 
 /// Returns the time of the read, the records, and their meaning.
@@ -159,12 +150,7 @@ impl Members {
 
     /// Returns the last known list, which always has this gateway.
     fn members(&self) -> BTreeMap<u64, Member> {
-        let own = Member {
-            url: self.url.clone(),
-            is_running: true,
-            checks_passwords: true,
-            store: (self.store)(),
-        };
+        let own = Member { url: self.url.clone(), is_running: true, store: (self.store)() };
         let mut members = self.known.lock().clone();
         members.insert(self.context.identity.member_id, own);
         members
@@ -176,12 +162,11 @@ impl Members {
         let written_ms = Tso(now.as_u64()).physical_ms().saturating_sub(age_ms);
         let record =
             |payload: &[u8]| Some(encode(self.context.identity.cluster_id, written_ms, payload));
-        let mut writes = vec![(layout::member_key(id), record(self.url.as_bytes()))];
-        if self.context.layout() == Layout::One {
-            writes.push((layout::readiness_key(id), record(self.url.as_bytes())));
-        }
         let store = Vec::from_iter((self.store)().into_iter().flat_map(|it| it.0.to_be_bytes()));
-        writes.push((layout::member_store_key(id), record(&store)));
+        let writes = [
+            (layout::member_key(id), record(self.url.as_bytes())),
+            (layout::member_store_key(id), record(&store)),
+        ];
         self.context.bookkeeper().write_blind(&writes).await?;
         Ok(())
     }

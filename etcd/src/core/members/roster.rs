@@ -10,7 +10,7 @@ use quorate_proto::StoreId;
 
 use crate::core::layout::{self, StoredKey};
 
-/// The age of its record at which a gateway is absent. Earlier releases delete the record then.
+/// The age of its record at which a gateway is absent.
 pub(super) const ABSENT_MS: u64 = 30_000;
 /// The age at which a record is no longer listed, and is deleted.
 const FORGOTTEN_MS: u64 = 24 * 3_600_000;
@@ -24,8 +24,6 @@ pub struct Member {
     pub is_running: bool,
     /// The store of its node, if it is part of one.
     pub store: Option<StoreId>,
-    /// Whether its release checks passwords. Earlier ones write no record of their node.
-    pub checks_passwords: bool,
 }
 
 /// What the records say at one time.
@@ -55,7 +53,6 @@ impl Roster {
             let member = Member {
                 url: String::from_utf8_lossy(url).into_owned(),
                 is_running: now_ms.abs_diff(written_ms) < ABSENT_MS,
-                checks_passwords: node.is_some(),
                 store: node.and_then(|(_, mut store)| store.try_get_u64().ok()).map(StoreId),
             };
             roster.members.insert(id, member);
