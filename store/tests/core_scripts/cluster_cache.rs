@@ -1,14 +1,20 @@
 //! Tests of the cluster information that a store persists from placement's responses.
 
+use std::path::Path;
 use std::sync::Arc;
 
-use quorate_engine::MemoryEngine;
+use quorate_engine::{Engine as _, MemoryEngine};
+use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::version::FLOOR_VERSION;
 use quorate_proto::wire::metapb;
-use quorate_proto::wire::placement::{JoinResponse, StoreOrders};
+use quorate_proto::wire::placement::{JoinResponse, Setting, StoreOrders};
 use quorate_proto::wire::recovery::StoreSurvey;
 use quorate_proto::{NodeId, StoreId};
 use quorate_store::core::RegionDirectory;
+use quorate_store::core::format::keys;
 use quorate_store::core::state::cluster_cache::ClusterCache;
+use quorate_store::core::state::floor::FloorWait;
+use quorate_store::identity::StoreIdentity;
 
 const WALL_MS: u64 = 1_000_000;
 
@@ -80,15 +86,61 @@ fn the_members_of_placement_survive_a_restart() {
 }
 
 #[test]
-fn cluster_version_takes_effect_once_durable_and_is_retained() {
+fn cluster_version_takes_effect_once_durable_and_is_never_lowered() {
     let store = TestStore::on(MemoryEngine::new());
-    assert_eq!(store.cache.version(), 0, "an older release did not persist the version");
-    let mut orders = StoreOrders { cluster_version: Some(6), ..StoreOrders::default() };
-    let update = store.cache.pending_update(&mut orders, Vec::new(), WALL_MS).unwrap();
-    assert_eq!(store.directory.version(), 0);
+    let at = |version| StoreOrders { cluster_version: Some(version), ..StoreOrders::default() };
+    store.receive(at(19), &[]);
+    let update = store.cache.pending_update(&mut at(20), Vec::new(), WALL_MS).unwrap();
+    assert_eq!(store.directory.version(), 19);
     store.cache.persist(update, &store.directory).unwrap();
     store.receive(listing(&[(1, "a:1", "")]), &[]);
-    assert_eq!((store.directory.version(), store.after_power_loss().cache.version()), (6, 6));
+    assert!(!store.receive(at(19), &[]));
+    assert!(store.receive(at(19), &["a:1"]));
+    assert_eq!((store.directory.version(), store.after_power_loss().cache.version()), (20, 20));
+}
+
+fn settings_at(version: u32) -> [Setting; 2] {
+    [("replicas", 99), ("cluster_version", version)].map(|(name, value)| Setting {
+        name: name.to_owned(),
+        value: value.to_string(),
+        ..Setting::default()
+    })
+}
+
+#[test]
+fn a_store_writes_nothing_below_the_floor_and_then_records_only_the_floor() {
+    for version in [FLOOR_VERSION, KNOWN_VERSION + 1] {
+        let store = TestStore::on(MemoryEngine::new());
+        store.cache.raise_version(18).unwrap();
+        let batches = store.engine.stats().batches;
+        let mut wait = FloorWait::begin(StoreId(1), &store.cache).unwrap();
+        assert!(wait.reason().unwrap().contains("placement has not responded"));
+        assert!(!wait.on_settings(&[], &store.cache).unwrap());
+        assert!(!wait.on_settings(&settings_at(18), &store.cache).unwrap());
+        let reason = wait.reason().unwrap();
+        assert!(reason.contains("has version 18") && reason.contains("0.1.8"), "{reason}");
+        assert_eq!(store.engine.stats().batches, batches);
+
+        assert!(wait.on_settings(&settings_at(version), &store.cache).unwrap());
+        let store = store.after_power_loss();
+        assert_eq!(store.cache.version(), FLOOR_VERSION);
+        assert_eq!(FloorWait::begin(StoreId(1), &store.cache), None);
+    }
+}
+
+#[test]
+fn a_new_store_asks_until_it_has_joined_and_keeps_the_format_of_the_floor() {
+    let store = TestStore::on(MemoryEngine::new());
+    let mut identity = StoreIdentity::open(&store.engine, Path::new(""), 7).unwrap();
+    let mut wait = FloorWait::begin(identity.store, &store.cache).unwrap();
+    assert_eq!(wait.reason(), None);
+    assert!(wait.on_settings(&settings_at(FLOOR_VERSION), &store.cache).unwrap());
+    assert!(FloorWait::begin(identity.store, &store.cache).is_some());
+
+    let joined = JoinResponse { cluster_id: 9, store_id: 1, ..JoinResponse::default() };
+    identity.confirm(&joined, &store.engine, Path::new("")).unwrap();
+    assert_eq!(FloorWait::begin(identity.store, &store.cache), None);
+    assert_eq!(keys::read_ident(&store.engine).unwrap().unwrap().format, FLOOR_VERSION);
 }
 
 #[test]

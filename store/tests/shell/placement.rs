@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use futures::Stream;
 use parking_lot::Mutex;
+use quorate_proto::version::FLOOR_VERSION;
 use quorate_proto::wire::metapb;
 use quorate_proto::wire::pdpb;
 use quorate_proto::wire::pdpb::pd_server::{Pd, PdServer};
 use quorate_proto::wire::pdpb::*;
+use quorate_proto::wire::placement::admin_server::{Admin, AdminServer};
 use quorate_proto::wire::placement::placement_server::{Placement, PlacementServer};
 use quorate_proto::wire::placement::resilience_server::{Resilience, ResilienceServer};
 use quorate_proto::wire::placement::witness_server::{Witness, WitnessServer};
@@ -28,6 +30,9 @@ pub(crate) struct PlacementState {
     /// Number of stores that the next join response reports as still needed for the bootstrap.
     /// Each join request lowers it by one.
     pub(crate) missing_stores: u32,
+    pub(crate) cluster_version: u32,
+    /// Number of requests for the settings.
+    pub(crate) polls: usize,
     last_id: u64,
 }
 
@@ -54,6 +59,7 @@ impl FakePlacement {
         let listener = tokio::net::TcpListener::bind(("127.0.0.1", port)).await.unwrap();
         let state = Arc::new(Mutex::new(PlacementState {
             missing_stores: missing,
+            cluster_version: FLOOR_VERSION,
             last_id: 100,
             ..PlacementState::default()
         }));
@@ -70,6 +76,7 @@ impl FakePlacement {
             .add_service(PdServer::new(member.clone()))
             .add_service(ResilienceServer::new(member.clone()))
             .add_service(WitnessServer::new(member.clone()))
+            .add_service(AdminServer::new(member.clone()))
             .add_service(PlacementServer::new(member))
             .serve_with_incoming(tokio_stream::wrappers::TcpListenerStream::new(listener));
         let server = tokio::spawn(async move { server.await.unwrap() });
@@ -246,6 +253,54 @@ impl Witness for Member {
 
 fn unsupported() -> Status {
     Status::unimplemented("not supported by the fake placement")
+}
+
+/// Implements the `Admin` service: `Settings` returns the cluster version, and the listed calls fail.
+macro_rules! impl_admin_with_unsupported_calls {
+    ($($name:ident($request:ty) -> $answer:ty,)*) => {
+        #[tonic::async_trait]
+        impl Admin for Member {
+            async fn settings(&self, _: Request<SettingsRequest>) -> RpcResult<SettingsResponse> {
+                let mut state = self.state.lock();
+                state.polls += 1;
+                let version = Setting {
+                    name: "cluster_version".to_owned(),
+                    value: state.cluster_version.to_string(),
+                    ..Setting::default()
+                };
+                Ok(Response::new(SettingsResponse { settings: vec![version] }))
+            }
+
+            type EventsStream = ResponseStream<Event>;
+
+            $(
+                async fn $name(&self, _: Request<$request>) -> RpcResult<$answer> {
+                    Err(unsupported())
+                }
+            )*
+        }
+    };
+}
+
+impl_admin_with_unsupported_calls! {
+    explain_region(ExplainRegionRequest) -> ExplainRegionResponse,
+    list_regions(ListRegionsRequest) -> ListRegionsResponse,
+    traffic(TrafficRequest) -> TrafficResponse,
+    operators(OperatorsRequest) -> OperatorsResponse,
+    cancel_operator(CancelOperatorRequest) -> CancelOperatorResponse,
+    schedulers(SchedulersRequest) -> SchedulersResponse,
+    set_scheduler(SetSchedulerRequest) -> SetSchedulerResponse,
+    members(MembersRequest) -> MembersResponse,
+    change_member(ChangeMemberRequest) -> ChangeMemberResponse,
+    change_replica(ChangeReplicaRequest) -> ChangeReplicaResponse,
+    merge_region(MergeRegionRequest) -> MergeRegionResponse,
+    remove_store(RemoveStoreRequest) -> RemoveStoreResponse,
+    events(EventsRequest) -> ResponseStream<Event>,
+    change_settings(ChangeSettingsRequest) -> SettingsResponse,
+    drain_store(DrainStoreRequest) -> DrainStoreResponse,
+    begin_change(BeginChangeRequest) -> BeginChangeResponse,
+    prune_learners(PruneLearnersRequest) -> PruneLearnersResponse,
+    correct_rules(CorrectRulesRequest) -> CorrectRulesResponse,
 }
 
 /// Implements the PD service: `GetMembers` returns the one member, and the listed calls fail.

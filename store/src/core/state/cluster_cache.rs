@@ -22,7 +22,7 @@ const STORES: &[u8] = b"s";
 /// Key of the placement member list.
 const PLACEMENT: &[u8] = b"p";
 /// Key of the cluster version: four bytes, big-endian.
-const VERSION: &[u8] = b"v";
+pub const VERSION: &[u8] = b"v";
 /// Key of the initial `last_id` of a placement group rebuilt by unsafe recovery: eight bytes,
 /// big-endian. A group that reports a lower `last_id` predates the rebuild.
 const ID_FLOOR: &[u8] = b"floor";
@@ -138,7 +138,7 @@ impl ClusterCache {
             stores: std::mem::take(&mut orders.stores),
             quotas: orders.quotas.take(),
             members,
-            version: orders.cluster_version.unwrap_or(self.version()),
+            version: orders.cluster_version.unwrap_or(0),
             ahead_ms: Some(orders.time_ms).filter(|time_ms| *time_ms > persist_above_ms),
         };
         let is_new = pending_update.ahead_ms.is_some()
@@ -146,7 +146,7 @@ impl ClusterCache {
             || pending_update.quotas.is_some()
             || !pending_update.stores.is_empty()
             || self.members_changed(&pending_update.members)
-            || pending_update.version != self.version();
+            || pending_update.version > self.version();
         is_new.then_some(pending_update)
     }
 
@@ -173,12 +173,12 @@ impl ClusterCache {
             self.raise(TIME_CEILING, &self.time_ceiling_ms, time_ms + CLOCK_MARGIN_MS)?;
         }
         self.save_placement(pending_update.members)?;
-        self.save_version(pending_update.version)?;
-        directory.set_cluster_version(pending_update.version);
+        self.raise_version(pending_update.version)?;
+        directory.set_cluster_version(self.version());
         Ok(())
     }
 
-    /// Returns the last received cluster version, or 0 if there is none.
+    /// Returns the highest cluster version that is recorded, or 0 if there is none.
     pub fn version(&self) -> u32 {
         self.version.load(Ordering::Relaxed)
     }
@@ -204,14 +204,21 @@ impl ClusterCache {
         Ok(())
     }
 
-    fn save_version(&self, version: u32) -> Result<(), EngineError> {
-        if self.version.swap(version, Ordering::Relaxed) == version {
+    /// Durably records a higher cluster version. It ignores a lower one, which placement reports
+    /// after a restore from an older copy, because the data may already use the newer formats.
+    ///
+    /// # Errors
+    /// The engine cannot be written: the process must stop.
+    pub fn raise_version(&self, version: u32) -> Result<(), EngineError> {
+        if version <= self.version() {
             return Ok(());
         }
         let mut batch = WriteBatch::default();
         batch.put(Cf::Meta, VERSION, version.to_be_bytes().to_vec());
         // Fsync, because a rebuild of placement can recover this data only from the stores.
-        self.write_requiring(version, batch)
+        self.write_requiring(version, batch)?;
+        self.version.fetch_max(version, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Returns the last known members of placement, each as `HOST:PORT`.

@@ -3,6 +3,7 @@
 //! * [`directory`]: the regions on this store. Network threads validate requests against it; only
 //!   the applier changes initialized regions.
 //! * [`disputes`]: the keys whose replicas are known to differ.
+//! * [`floor`]: the wait for the lowest cluster version at which a store serves.
 //! * [`journal`]: the deduplication table and the recorded changes of watched raw keys.
 //! * `feed_cache`, `history_gaps`: the unread commits of change feeds, and the changes that they
 //!   cannot report.
@@ -18,6 +19,7 @@ pub mod commit_log;
 pub mod directory;
 pub mod disputes;
 pub(crate) mod feed_cache;
+pub mod floor;
 pub(crate) mod history_gaps;
 pub mod journal;
 pub(crate) mod key_sampler;

@@ -16,6 +16,7 @@ use tonic::{Request, Response, Status};
 use crate::core::replica::unsafe_recovery::{RecoveryOrderError, survey};
 use crate::core::state::placement_time::PlacementTime;
 use crate::core::{RegionDirectory, SharedApplier};
+use crate::shell::cluster::Joiner;
 use crate::shell::cluster::addresses::AddressBook;
 use crate::shell::in_flight::token::RequestToken;
 use crate::shell::process::fatal::FatalErrors;
@@ -31,29 +32,50 @@ pub(crate) struct StoreRecoveryService {
     identity: StoreIdentity,
     engine: Arc<dyn Engine>,
     directory: Arc<RegionDirectory>,
-    applier: Arc<SharedApplier>,
-    node: Arc<Node<RequestToken>>,
+    /// `None` while the store waits for the floor.
+    replicas: Option<RunningReplicas>,
     addresses: Arc<AddressBook>,
     time: Arc<PlacementTime>,
     fatal: FatalErrors,
 }
 
+/// The components that only `recover` needs.
+#[derive(Clone)]
+struct RunningReplicas {
+    applier: Arc<SharedApplier>,
+    node: Arc<Node<RequestToken>>,
+}
+
 impl StoreRecoveryService {
+    /// Creates the service of a store whose Raft groups run.
     pub(crate) fn new(
         store: &AgentDriver,
         applier: Arc<SharedApplier>,
         time: &Arc<PlacementTime>,
     ) -> Self {
         let directory = Arc::clone(applier.lock().directory());
+        let replicas = Some(RunningReplicas { applier, node: Arc::clone(&store.node) });
+        let service =
+            Self::without_raft(&store.joiner, &store.identity, directory, time, &store.fatal);
+        Self { replicas, ..service }
+    }
+
+    /// Creates a service that only surveys and fences, which is enough to rebuild placement.
+    pub(crate) fn without_raft(
+        joiner: &Joiner,
+        identity: &StoreIdentity,
+        directory: Arc<RegionDirectory>,
+        time: &Arc<PlacementTime>,
+        fatal: &FatalErrors,
+    ) -> Self {
         Self {
-            identity: store.identity.clone(),
-            engine: Arc::clone(&store.joiner.engine),
+            identity: identity.clone(),
+            engine: Arc::clone(&joiner.engine),
             directory,
-            applier,
-            node: Arc::clone(&store.node),
-            addresses: Arc::clone(&store.joiner.addresses),
+            replicas: None,
+            addresses: Arc::clone(&joiner.addresses),
             time: Arc::clone(time),
-            fatal: store.fatal.clone(),
+            fatal: fatal.clone(),
         }
     }
 
@@ -146,21 +168,21 @@ impl StoreRecovery for StoreRecoveryService {
     ) -> Result<Response<RecoveryDone>, Status> {
         let order = request.into_inner();
         self.check_cluster(order.cluster_id)?;
+        let Some(RunningReplicas { applier, node }) = self.replicas.clone() else {
+            return Err(Status::unavailable("this store waits for placement; try again"));
+        };
         self.blocking(move |this| {
-            let groups =
-                this.applier.lock().execute_recovery(order).map_err(|error| match error {
-                    RecoveryOrderError::Changed(_) => {
-                        Status::failed_precondition(error.to_string())
-                    }
-                    RecoveryOrderError::Invalid(_) => Status::invalid_argument(error.to_string()),
-                    RecoveryOrderError::Engine(error) => this.stop(error),
-                })?;
+            let groups = applier.lock().execute_recovery(order).map_err(|error| match error {
+                RecoveryOrderError::Changed(_) => Status::failed_precondition(error.to_string()),
+                RecoveryOrderError::Invalid(_) => Status::invalid_argument(error.to_string()),
+                RecoveryOrderError::Engine(error) => this.stop(error),
+            })?;
             for (region, peer) in groups.retired {
-                this.node.destroy(region, peer);
+                node.destroy(region, peer);
             }
             for group in groups.created {
                 tracing::warn!(region = %group.group, "starting a recovered region on this store");
-                this.node.create(group);
+                node.create(group);
             }
             Ok(RecoveryDone {})
         })

@@ -25,6 +25,8 @@ use crate::shell::service::RequestHandler;
 pub(crate) enum StorePhase {
     /// Opening the data directory and connecting to placement.
     Starting,
+    /// Waiting for the cluster to reach the floor. Holds the user-visible reason.
+    BelowFloor(String),
     /// Joined, but the cluster needs more stores before it bootstraps.
     Waiting {
         /// Number of stores that have yet to join.
@@ -40,7 +42,7 @@ impl StorePhase {
     const fn name(&self) -> &'static str {
         match self {
             StorePhase::Starting => "starting",
-            StorePhase::Waiting { .. } => "waiting",
+            StorePhase::BelowFloor(_) | StorePhase::Waiting { .. } => "waiting",
             StorePhase::Serving => "serving",
             StorePhase::Stopping => "stopping",
         }
@@ -141,6 +143,7 @@ impl StatusPages for StorePages {
         let state = self.state.read();
         match state.phase {
             StorePhase::Serving => Ok(()),
+            StorePhase::BelowFloor(ref reason) => Err(reason.clone()),
             StorePhase::Starting if self.awaits_cluster.load(Ordering::Relaxed) => {
                 Err("waiting for `quorate init`, or for an existing cluster at --join".to_owned())
             }

@@ -19,7 +19,8 @@ pub(crate) struct AddressBook {
     pub(crate) cluster: ClusterCache,
     dialer: Dialer,
     own: OnceLock<Recipient>,
-    /// True while a placement leader responds on the open heartbeat stream.
+    /// True while a placement leader responds on the open heartbeat stream, or to the polls of a store
+    /// that waits for the floor.
     pub(crate) placement_connected: AtomicBool,
     /// The addresses of the placement members to which the last direct call failed.
     pub(crate) unreachable_members: Mutex<BTreeSet<String>>,

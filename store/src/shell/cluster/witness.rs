@@ -7,6 +7,7 @@
 //! for `quorate status`.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -196,6 +197,21 @@ async fn report_to(
         }
         sleep(if successes == 0 { RETRY_INTERVAL } else { INTERVAL }).await;
     }
+}
+
+/// Keeps calling the recorded members without reporting anything, so that one with an empty disk
+/// does not found another cluster while this store waits for the floor.
+pub(crate) async fn show_presence(addresses: &AddressBook, identity: &StoreIdentity) -> Infallible {
+    let call = async |address: String| {
+        let mut member = Member::new(address);
+        loop {
+            // Only the call matters, not its result.
+            let _ = member.observe(addresses, empty_request(identity)).await;
+            sleep(RETRY_INTERVAL).await;
+        }
+    };
+    let _: Vec<()> = join_all(addresses.cluster.placement().into_iter().map(call)).await;
+    pending().await
 }
 
 /// Calls each recorded member in the name of this store's cluster, before a running store exits

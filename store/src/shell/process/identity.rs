@@ -92,10 +92,12 @@ impl StoreIdentity {
     }
 
     fn write(&self, engine: &dyn Engine) -> Result<(), StoreError> {
+        // A new store records the floor, and with it a format, before it joins.
+        let format = keys::read_ident(engine)?.map_or(keys::FORMAT, |ident| ident.format);
         let ident = StoreIdent {
             cluster_id: self.cluster_id,
             store_id: self.store.0,
-            format: keys::FORMAT,
+            format,
             data_id: self.data_id,
         };
         let mut batch = WriteBatch::default();

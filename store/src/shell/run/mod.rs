@@ -2,10 +2,11 @@
 //!
 //! The order matters. The store binds its addresses and opens its data directory before it contacts
 //! placement, so that a wrong setting ends the process with one error and leaves no trace in the
-//! cluster. It then gets its identity, recovers or bootstraps its regions, has placement check
-//! that its data directory is not an older copy, and only then starts to serve. A store that
-//! already has regions can start without placement.
+//! cluster. It then recovers its regions, waits for the floor, gets its identity and first regions
+//! if it has none, has placement check that its data directory is not an older copy, and only then
+//! starts to serve. A store that has regions and has recorded the floor can start without placement.
 
+mod floor;
 mod link;
 mod shutdown;
 
@@ -32,7 +33,9 @@ use quorate_server::security::{Authorized, Security};
 use quorate_server::status::{ProcessHealth, RaftStart, StatusPages as _, serve_pages, supervisor};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use tonic::service::Routes;
 
 pub use self::link::StoreLink;
 use crate::config::{StoreConfig, background_tasks};
@@ -77,6 +80,9 @@ const MAX_HEADER_BYTES: u32 = 16 << 10;
 
 /// The shutdown signal. Boxed, so that this module is not monomorphized for each caller.
 type Shutdown = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// A running gRPC server: a sender that stops it from accepting connections, and its task.
+type Server = (watch::Sender<bool>, JoinHandle<Result<(), tonic::transport::Error>>);
 
 /// Runs a store until it is told to stop, then stops it gracefully. Blocks, and creates its own
 /// runtime. `source` has the settings that can be changed at runtime.
@@ -191,6 +197,10 @@ fn runtime(config: &StoreConfig) -> Result<Runtime, StoreError> {
         .map_err(|error| StoreError::System { what: "start the network threads", error })
 }
 
+fn accept_failed(error: std::io::Error) -> StoreError {
+    StoreError::System { what: "accept connections on the listen address", error }
+}
+
 /// A store that has opened its data directory and bound its addresses.
 struct Store {
     config: StoreConfig,
@@ -250,7 +260,7 @@ impl Store {
             PlacementHandle::new(configured_members, &self.joiner, &self.identity, fatal.clone());
         let placement = Arc::new(placement);
         let prepare = async {
-            let prepared = self.prepare(&placement).await?;
+            let prepared = self.prepare(&placement, &listener).await?;
             witness::check_directory(&placement, &self.joiner, &self.identity).await?;
             Ok::<_, StoreError>(prepared)
         };
@@ -266,10 +276,7 @@ impl Store {
         let running = self.start(applier, groups, placement)?;
         self.stop_on_raft_failure(&running);
         let health = ProcessHealth::serving(&SERVICES).await;
-        let limits = ListenerLimits::for_grpc(self.config.limits.connections);
-        let incoming = Incoming::new(listener, limits, &self.joiner.security).map_err(|error| {
-            StoreError::System { what: "accept connections on the listen address", error }
-        })?;
+        let incoming = self.accept_on(listener)?;
         let connections = incoming.open();
         let (stop_accepting, server) = self.serve(&running, incoming, &health);
         self.publish_status(&running, connections, newness);
@@ -328,16 +335,21 @@ impl Store {
         Ok(())
     }
 
-    /// Recovers the store's regions. A store that has none joins the cluster first.
+    /// Recovers the store's regions, and waits for the floor. A store without regions then joins the
+    /// cluster.
     async fn prepare(
         &mut self,
         placement: &PlacementHandle,
+        listener: &std::net::TcpListener,
     ) -> Result<(Applier, Vec<NewGroup>), StoreError> {
-        let has_store_id = self.identity.store.0 != 0;
-        if has_store_id {
+        if self.identity.store.0 == 0 {
+            self.wait_for_floor(placement, listener, None).await?;
+        } else {
             self.pages.set_identity(self.identity.cluster_id, self.identity.store.0);
             let (applier, groups) =
                 Applier::recover(Arc::clone(&self.engine), self.identity.store)?;
+            let directory = Arc::clone(applier.directory());
+            self.wait_for_floor(placement, listener, Some(directory)).await?;
             if !groups.is_empty() {
                 return Ok((applier, groups));
             }
@@ -464,32 +476,19 @@ impl Store {
         })
     }
 
-    /// Starts the gRPC server. Returns a sender that stops it from accepting connections, and the
-    /// server's task.
-    fn serve(
-        &self,
-        running: &RunningStore,
-        incoming: Incoming,
-        health: &ProcessHealth,
-    ) -> (watch::Sender<bool>, tokio::task::JoinHandle<Result<(), tonic::transport::Error>>) {
-        let (stop_accepting, mut stopping) = watch::channel(false);
+    fn accept_on(&self, listener: std::net::TcpListener) -> Result<Incoming, StoreError> {
+        let limits = ListenerLimits::for_grpc(self.config.limits.connections);
+        Incoming::new(listener, limits, &self.joiner.security).map_err(accept_failed)
+    }
+
+    /// Starts the gRPC server with all services.
+    fn serve(&self, running: &RunningStore, incoming: Incoming, health: &ProcessHealth) -> Server {
         let tikv = TikvServer::new(TikvService::new(Arc::clone(&running.handler)))
             // The limit also bounds the decompressed size. Responses are not compressed.
             .accept_compressed(tonic::codec::CompressionEncoding::Gzip)
             .max_decoding_message_size(MAX_REQUEST_BYTES)
             .max_encoding_message_size(MAX_FRAME_BYTES);
-        // By default, this is half of `memory_mib`, from 256 MiB to 2 GiB.
-        let share_bytes = self.config.limits.write_bytes.saturating_mul(8) as usize;
-        let server = listen::grpc_server(self.config.limits.streams_per_connection)
-            .max_frame_size(MAX_HTTP2_FRAME_BYTES)
-            .http2_max_header_list_size(MAX_HEADER_BYTES)
-            .layer(Authorized::layer(share_bytes.max(2 * MAX_REQUEST_BYTES)))
-            .layer(Forwarding::layer(Arc::new(StoreForwarding::new(
-                self.joiner.address.clone(),
-                Arc::clone(&self.joiner.addresses),
-                self.config.limits.connections,
-            ))))
-            .add_service(Delivery(tikv))
+        let routes = Routes::new(Delivery(tikv))
             .add_service(ConfigService::server(
                 Some(self.source.clone()),
                 running.dynamic_settings.clone(),
@@ -511,6 +510,23 @@ impl Store {
             .add_service(running.consistency.server())
             .add_service(running.replicas.server())
             .add_service(running.node.peer_service());
+        self.spawn_server(routes, incoming)
+    }
+
+    fn spawn_server(&self, routes: Routes, incoming: Incoming) -> Server {
+        let (stop_accepting, mut stopping) = watch::channel(false);
+        // By default, this is half of `memory_mib`, from 256 MiB to 2 GiB.
+        let share_bytes = self.config.limits.write_bytes.saturating_mul(8) as usize;
+        let server = listen::grpc_server(self.config.limits.streams_per_connection)
+            .max_frame_size(MAX_HTTP2_FRAME_BYTES)
+            .http2_max_header_list_size(MAX_HEADER_BYTES)
+            .layer(Authorized::layer(share_bytes.max(2 * MAX_REQUEST_BYTES)))
+            .layer(Forwarding::layer(Arc::new(StoreForwarding::new(
+                self.joiner.address.clone(),
+                Arc::clone(&self.joiner.addresses),
+                self.config.limits.connections,
+            ))))
+            .add_routes(routes);
         let server = server.serve_with_incoming_shutdown(incoming, async move {
             // An error means that the sender was dropped; stop in that case too.
             let _ = stopping.wait_for(|stop| *stop).await;
