@@ -234,6 +234,8 @@ pub(crate) enum PdRequest {
         regions: Vec<u64>,
         group: &'static str,
     },
+    /// Lists the cluster settings.
+    Settings,
     /// Changes the cluster setting with this name.
     ChangeSetting(&'static str, String),
     /// Adds, removes or moves a replica.
@@ -264,6 +266,7 @@ pub(crate) enum PdReply {
     /// The first timestamp, and the end of the last block.
     Timestamp(u64, u64),
     Deadlock(Vec<LockWait>),
+    Settings(Vec<wire::Setting>),
     Region(Option<(Region, Option<Peer>)>),
     /// The process with this data directory id was accepted as a current or pending member.
     MemberJoined {

@@ -5,7 +5,8 @@
 
 use bytes::Bytes;
 use quorate_consensus::options::RaftOptions;
-use quorate_proto::limits::{ALIGNED_COMMITS_SINCE, KNOWN_VERSION};
+use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::version::FLOOR_VERSION;
 use quorate_proto::{KeyRange, memcomparable};
 use quorate_store::core::SplitOptions;
 use rand::RngExt;
@@ -144,8 +145,10 @@ pub(crate) struct SimSettings {
     pub(crate) fine_revisions: bool,
     /// Whether disks become slow at the end: first all, then one.
     pub(crate) slow_disks: bool,
-    /// When the cluster version is raised from an old one. If zero, it starts at the newest.
+    /// When the cluster version is raised from the floor. If zero, it starts at the newest.
     pub(crate) raise_at: u64,
+    /// Whether a run with such a raise also goes below the floor.
+    pub(crate) has_old_data: bool,
     /// The number of zones that stores are labelled with. Zero for no labels.
     pub(crate) zones: u64,
     /// Whether each store is killed at the end, to measure its failover.
@@ -431,6 +434,7 @@ impl SimSettings {
                 true => pick(&mut rng_for("raise"), &[0, 3_000, 6_000, 8_000]) * MS,
                 false => pick(&mut rng_for("raise"), &[0, 0, 0, 6_000]) * MS,
             },
+            has_old_data: pick(&mut rng_for("floor"), &[false, true]),
             zones: pick(&mut rng_for("zones"), &[0, 3, 3, 4]),
             failover: false,
             nodes: false,
@@ -478,13 +482,20 @@ impl SimSettings {
         [prefix, name.as_bytes()].concat().into()
     }
 
-    /// Returns the cluster version at which the run starts. Only plain raw clients work at the
-    /// oldest one.
+    /// Returns whether the cluster is founded below the floor, and restarts below it before the
+    /// random faults.
+    pub(crate) fn opens_old_data(&self) -> bool {
+        self.raise_at > 0 && self.has_old_data
+    }
+
+    /// Returns the cluster version with which placement is initialized.
     pub(crate) fn first_version(&self) -> u32 {
-        match (self.raise_at, self.txn_clients + self.single_writers) {
-            (0, _) => KNOWN_VERSION,
-            (_, 0) => OLDEST_RELEASED_VERSION,
-            (_, _) => ALIGNED_COMMITS_SINCE - 1,
+        if self.opens_old_data() {
+            OLDEST_RELEASED_VERSION
+        } else if self.raise_at > 0 {
+            FLOOR_VERSION
+        } else {
+            KNOWN_VERSION
         }
     }
 

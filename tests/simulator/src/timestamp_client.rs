@@ -103,6 +103,7 @@ impl TimestampClient {
             | PdReply::Orders(_)
             | PdReply::Ids(_)
             | PdReply::Deadlock(_)
+            | PdReply::Settings(_)
             | PdReply::Region(_)
             | PdReply::Done => {}
         }

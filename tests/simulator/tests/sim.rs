@@ -442,6 +442,11 @@ fn seeds_violate_no_invariant() {
             sum(|outcome| outcome.overwritten_proposals.min(1)),
             count / 50,
         ),
+        (
+            "seeds with stores below the floor",
+            sum(|outcome| outcome.floor_polls.min(1)),
+            count / 20,
+        ),
         ("clock steps", sum(|outcome| outcome.clock_steps), count / 10),
         ("changes of placement rules", sum(|outcome| outcome.rule_changes), count / 10),
         ("scatter operators", sum(|outcome| outcome.scatter_operators), count / 10),

@@ -30,6 +30,7 @@ use quorate_placement::core::replicated::settings::{
 };
 use quorate_placement::core::replicated::state::ClusterState;
 use quorate_placement::core::scheduling::checker::Checker;
+use quorate_proto::version::FLOOR_VERSION;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{LogIndex, NodeId, PeerId, Role, StoreId};
 
@@ -107,6 +108,10 @@ fn data_id(node: NodeId, cx: &SimContext) -> u64 {
 }
 
 impl MemberRole {
+    pub(crate) fn applied_index(&self) -> LogIndex {
+        self.applied.index
+    }
+
     fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
@@ -135,6 +140,11 @@ impl MemberRole {
         if !self.driver.is_leader() {
             return;
         }
+        let version = self.state.cluster().map_or(0, |cluster| cluster.version);
+        if version < FLOOR_VERSION {
+            let node = host.node;
+            host.cx.checks.fail(|| format!("{node} serves at cluster version {version}"));
+        }
         // Propose this run's cluster settings until they are applied.
         let down_ms = host.cx.settings.down_ms;
         if down_ms > 0 && self.state.settings().store_down_ms() != down_ms {
@@ -153,8 +163,7 @@ impl MemberRole {
             0 => DEFAULT_RETENTION_MS,
             retention_ms => retention_ms,
         };
-        let version = self.state.cluster().map(|cluster| cluster.version);
-        if version == Some(CLUSTER_VERSION) {
+        if version == CLUSTER_VERSION {
             if self.state.settings().gc_retention_ms() != retention_ms {
                 self.set(RETENTION, retention_ms, host);
             }
@@ -173,7 +182,7 @@ impl MemberRole {
             {
                 self.set(SPLIT_LOAD, 20, host);
             }
-        } else if version.is_some() && (1..=host.cx.now()).contains(&host.cx.settings.raise_at) {
+        } else if (1..=host.cx.now()).contains(&host.cx.settings.raise_at) {
             self.set(CLUSTER_VERSION_NAME, CLUSTER_VERSION, host);
         }
         self.remove_stores_early(host);
@@ -387,6 +396,7 @@ impl MemberRole {
             | PdReply::Ids(_)
             | PdReply::Timestamp(..)
             | PdReply::Deadlock(_)
+            | PdReply::Settings(_)
             | PdReply::Region(_)
             | PdReply::Done => return,
         };

@@ -198,6 +198,9 @@ impl PendingCall {
                     now,
                 )
             }
+            PdRequest::Settings => {
+                mapped_call(wire::SettingsRequest {}, now, |it| PdReply::Settings(it.settings))
+            }
             PdRequest::ChangeSetting(name, value) => {
                 let setting = wire::Setting { name: name.to_owned(), value, ..Default::default() };
                 change_call(wire::ChangeSettingsRequest { settings: vec![setting] }, now)

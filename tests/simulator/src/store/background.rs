@@ -343,8 +343,7 @@ impl StoreRole {
     fn on_orders(&mut self, mut orders: StoreOrders, host: &mut Host<'_>) -> AgentEvent {
         crate::api_mutants::mutate_orders(&mut orders, host.cx);
         let is_report_response = orders.sequence > 0;
-        if is_report_response && orders.cluster_version.is_none() && host.cx.settings.raise_at == 0
-        {
+        if is_report_response && orders.cluster_version.is_none() {
             let node = host.node;
             host.cx.checks.fail(|| format!("{node} got no cluster version from placement"));
         }

@@ -28,6 +28,7 @@ use quorate_consensus::api::{ApplyTask, LeaderChange, NewGroup, SnapshotInstall}
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{ApplyOutcome, InstallOutcome};
 use quorate_engine::{Cf, Damage, Engine, EngineError, MemoryEngine, WriteBatch};
+use quorate_proto::version::FLOOR_VERSION;
 use quorate_proto::wire::placement::StoreReport;
 use quorate_proto::{Epoch, NodeId, PeerId, RegionId, StoreId, Tso};
 use quorate_store::core::background::agent::{Agent, AgentEvent, OUTCOME_UNKNOWN};
@@ -132,6 +133,13 @@ impl StoreRole {
         let (applier, groups) = Applier::recover(engine.clone(), id)?;
         let directory = Arc::clone(applier.directory());
         let known = ClusterCache::open(engine.clone())?;
+        if identity.store.0 == 0 {
+            // A real store asks first. Here its join proves the same (`world::floor`).
+            known.raise_version(FLOOR_VERSION)?;
+        }
+        if known.version() < FLOOR_VERSION {
+            cx.checks.fail(|| format!("{node} starts at cluster version {}", known.version()));
+        }
         directory.set_cluster_version(known.version());
         let mut epochs = BTreeMap::new();
         cx.checks.check_directory(node, &directory, &mut epochs);

@@ -6,7 +6,6 @@
 
 use quorate_consensus::api::{self, Reply};
 use quorate_engine::EngineError;
-use quorate_proto::limits::ALIGNED_COMMITS_SINCE;
 use quorate_proto::reason::{self, Cause};
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_proto::{NodeId, RegionId};
@@ -107,13 +106,9 @@ impl StoreRole {
 
     pub(super) fn respond(&self, caller: SimCaller, result: RequestResult, host: &mut Host<'_>) {
         let SimCaller { client, call, kind } = caller;
-        // A gateway repeats its first commit until the cluster version is raised.
-        let awaits_upgrade = self.directory.version() < ALIGNED_COMMITS_SINCE
-            && matches!(&result, Err(RequestFailure::Invalid(why)) if why.starts_with("aligned commits need"));
         let is_over_quota = matches!(&result, Err(RequestFailure::Invalid(why))
             if reason::classify(why) == Some(Cause::QuotaExceeded));
         if let Err(failure @ (RequestFailure::Invalid(_) | RequestFailure::Engine(_))) = &result
-            && !awaits_upgrade
             && !is_over_quota
             && !matches!(failure, RequestFailure::Engine(EngineError::Damaged { .. }))
         {

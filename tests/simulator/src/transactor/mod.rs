@@ -82,7 +82,7 @@ impl TxnClientDriver {
         } else if settings.change_feed && number == settings.txn_clients + 1 {
             driver.start(FeedConsumer::new(sim).run(mutant));
         } else if number <= settings.single_writers {
-            driver.start(SingleWriter::run(number, settings.raise_at == 0, sim));
+            driver.start(SingleWriter::run(number, sim));
         }
         driver
     }

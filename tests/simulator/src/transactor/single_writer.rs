@@ -28,8 +28,6 @@ pub(super) struct SingleWriter {
     counters: Vec<Bytes>,
     /// The key that is written with a TTL.
     ttl_key: Bytes,
-    /// Whether the cluster version allows increments with a TTL from the start.
-    has_expiring_counters: bool,
     /// For each key, the written values that the watch has yet to deliver.
     undelivered: RefCell<BTreeMap<Bytes, VecDeque<Option<Bytes>>>>,
     is_done: Cell<bool>,
@@ -53,7 +51,7 @@ fn text(number: i64) -> Bytes {
 }
 
 impl SingleWriter {
-    pub(super) async fn run(number: u64, has_expiring_counters: bool, sim: SimHandle) {
+    pub(super) async fn run(number: u64, sim: SimHandle) {
         let key =
             |at: u64| Bytes::from(format!("k{at:03}{}{number}", SINGLE_WRITER_MARKER as char));
         let (counters, ttl_key) = ([0, 1, 3, 9].map(key).to_vec(), key(2));
@@ -63,7 +61,6 @@ impl SingleWriter {
             sim,
             counters,
             ttl_key,
-            has_expiring_counters,
             undelivered: RefCell::default(),
             is_done: Cell::new(false),
         };
@@ -156,7 +153,7 @@ impl SingleWriter {
                 4 | 5 if self.get(&self.ttl_key).await.is_none() => {
                     self.expect_event(&self.ttl_key, Some(fresh));
                     let (key, ttl) = (&self.ttl_key, Duration::from_secs(1));
-                    if self.has_expiring_counters && id.sequence.is_multiple_of(2) {
+                    if id.sequence.is_multiple_of(2) {
                         let add = || sdk.increment_with_ttl(key.clone(), fresh, ttl);
                         expect("an increment", key, self.write_once(key, add).await?, fresh)?;
                     } else {

@@ -11,6 +11,7 @@ mod elections;
 mod end_state;
 mod failover;
 mod faults;
+mod floor;
 mod gates;
 mod ingestion;
 mod leases;
@@ -96,6 +97,8 @@ pub(crate) struct World {
     lossy_ranges: Vec<(KeyRange, u64)>,
     /// The longest time for which a killed store or a broken link delayed an operation.
     longest_failover: u64,
+    /// Number of polls by stores that waited for the floor.
+    floor_polls: u64,
     gates: Gates,
 }
 
@@ -140,6 +143,7 @@ impl World {
             recovered: DisasterOutcome::default(),
             lossy_ranges: Vec::new(),
             longest_failover: 0,
+            floor_polls: 0,
             gates: Gates::default(),
         };
         for node in nodes {
@@ -325,6 +329,9 @@ impl World {
     }
 
     fn start(&mut self, node: NodeId) -> Result<(), (NodeId, EngineError)> {
+        if self.poll_floor(node) {
+            return Ok(());
+        }
         let Some(process) = self.processes.get_mut(&node) else { return Ok(()) };
         if process.up.is_none() {
             self.cx.note(format_args!("{node} starts"));

@@ -90,6 +90,8 @@ pub struct SeedOutcome {
     pub lost_processes: u64,
     /// Voters that joined placement after bootstrap.
     pub joined_voters: u64,
+    /// Polls by stores that waited for the floor.
+    pub floor_polls: u64,
     /// Statistics of the unsafe recovery, if any.
     pub recovered: DisasterOutcome,
 }
@@ -158,6 +160,7 @@ impl World {
             configurations: checks.configurations,
             removals: checks.lifecycle.removals(),
             lost_processes: checks.lifecycle.losses(),
+            floor_polls: self.floor_polls,
             recovered: self.recovered,
             joined_voters: self.joined_voters(),
         }

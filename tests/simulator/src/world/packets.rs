@@ -53,6 +53,10 @@ impl World {
         if !self.cx.moves.is_empty() && matches!(packet.body, Body::Frame(_) | Body::Beat(_)) {
             self.announce_address(from, to);
         }
+        if let Body::PdResponse { reply: PdReply::Settings(settings), .. } = &packet.body {
+            self.on_floor_poll(to, settings);
+            return Ok(());
+        }
         let running = self.processes.get_mut(&to).filter(|process| process.up.is_some());
         let Some(process) = running else {
             self.refuse_connection(*packet);

@@ -46,6 +46,9 @@ impl World {
             return self.check_scale_out();
         }
         self.cx.net.faulty = true;
+        if self.cx.settings.opens_old_data() {
+            self.reopen_below_floor();
+        }
         self.cx.schedule_after(0, SimEvent::Nemesis);
         self.cx.schedule_after(0, SimEvent::Move);
         self.cx.schedule_after(0, SimEvent::Merge);

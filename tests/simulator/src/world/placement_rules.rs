@@ -76,7 +76,7 @@ impl World {
         let Some(leader) = self.placement_leader_state() else { return false };
         let is_leaked = |purpose| match purpose {
             LearnerPurpose::Voter => rules.voters >= settings.replicas as usize,
-            LearnerPurpose::Unknown => settings.raise_at == 0,
+            LearnerPurpose::Unknown => true,
             LearnerPurpose::Rule | LearnerPurpose::Request => false,
         };
         settings.schedulers_run
