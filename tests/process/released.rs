@@ -3,6 +3,7 @@
 //! ends in `-backup` holds only a backup, and one that ends in `-killed` has
 //! [lagging replicas](killed).
 
+mod floor;
 mod killed;
 mod lost_placement;
 
@@ -16,7 +17,7 @@ use quorate_etcd::pb::{auth_client::AuthClient, kv_client::KvClient};
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::memcomparable::encode;
 use quorate_proto::version::FLOOR_VERSION;
-use quorate_test_support::{CommandOutput, UpCluster, until};
+use quorate_test_support::{CommandOutput, TestProcess, UpCluster, until};
 use serde_json::Value;
 use tonic::{Code, Request};
 
@@ -25,7 +26,7 @@ use crate::etcd::channel_to;
 use crate::rules::{await_replicas, json};
 use crate::upgrade::{listed_version, raise_version};
 
-/// Held while a test uses the ports of the oldest archive, which two tests open.
+/// Held while a test uses the ports of the oldest archive, which several tests open.
 static OLDEST_PORTS: Mutex<()> = Mutex::new(());
 
 /// Unpacks a release's data directory. Its processes listen on fixed ports from 21090, because
@@ -36,6 +37,21 @@ pub(crate) fn unpack(commit: &str, into: &Path) {
     std::fs::create_dir_all(into).unwrap();
     let tar = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(into).status();
     assert!(tar.unwrap().success());
+}
+
+/// Starts a process on the addresses of an unpacked archive's process `index`, of which the first is
+/// its only placement member. `name` is the data directory.
+fn start_process(up: &UpCluster, index: usize, name: &str) -> TestProcess {
+    let addresses = up.manifest_values("address");
+    let listen = (addresses[index].clone(), up.manifest_values("status_address").remove(index));
+    let mut process = if index == 0 {
+        TestProcess::at(&up.data, "placement", name, listen, Vec::new())
+    } else {
+        let flags = vec![format!("--placement={}", addresses[0])];
+        TestProcess::at(&up.data, "store", name, listen, flags)
+    };
+    process.start();
+    process
 }
 
 /// Runs a command whose arguments have no spaces, and returns its output. It must succeed.

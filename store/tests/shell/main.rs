@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_proto::version::FLOOR_VERSION;
 use quorate_proto::wire::health::HealthCheckRequest;
 use quorate_proto::wire::health::health_client::HealthClient;
 use quorate_proto::wire::kvrpcpb::{Context, RawGetRequest, RawGetResponse, RawPutRequest};
@@ -247,5 +248,26 @@ async fn a_store_that_waits_for_placement_can_be_stopped() {
     assert!(!address.ends_with(":0"), "the store must advertise the port that it has bound");
     let ready = http(&status, "/ready").await;
     assert_eq!(ready.status, 503, "{}", ready.body);
+    store.stop().await;
+}
+
+#[tokio::test]
+async fn a_new_store_joins_an_old_cluster_only_after_its_raise_to_the_floor() {
+    let dir = tempfile::tempdir().unwrap();
+    let placement = FakePlacement::start(7, 0).await;
+    placement.state.lock().cluster_version = FLOOR_VERSION - 1;
+    let status = format!("127.0.0.1:{}", quorate_test_support::free_port());
+    let status_address = status.clone();
+    let store = RunningStore::start(StoreConfig {
+        status_address,
+        ..config(dir.path(), &placement.address)
+    });
+    placement.until("the store polls again", |state| (state.polls > 1).then_some(())).await;
+    assert_eq!(placement.state.lock().joins, []);
+    let ready = http(&status, "/ready").await;
+    assert!(ready.status == 503 && ready.body.contains("has version 18"), "{ready:?}");
+
+    placement.state.lock().cluster_version = FLOOR_VERSION;
+    placement.until("the store leads its region", |state| state.regions().pop()).await;
     store.stop().await;
 }

@@ -4,9 +4,9 @@ use std::sync::PoisonError;
 
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::version::FLOOR_VERSION;
-use quorate_test_support::{TestProcess, UpCluster, until};
+use quorate_test_support::{UpCluster, until};
 
-use super::{OLDEST_PORTS, assert_consistent, assert_numbered_keys, unpack};
+use super::{OLDEST_PORTS, assert_consistent, assert_numbered_keys, start_process, unpack};
 use crate::RECOVERY_TIMEOUT;
 use crate::upgrade::{listed_version, raise_version};
 
@@ -18,15 +18,7 @@ fn placement_is_rebuilt_from_the_stores_of_version_5() {
     unpack("f1725df", &up.data);
     std::fs::remove_dir_all(up.data.join("placement-1")).unwrap();
     let addresses = up.manifest_values("address");
-    let status_addresses = up.manifest_values("status_address");
     let placement = format!("--placement={}", addresses[0]);
-    let start = |role: &str, index: usize, flags: Vec<String>| {
-        let listen = (addresses[index].clone(), status_addresses[index].clone());
-        let mut process =
-            TestProcess::at(&up.data, role, &format!("{role}-{index}"), listen, flags);
-        process.start();
-        process
-    };
     let run = |arguments: &[&str]| up.run(&[arguments, &[&placement]].concat());
     let run_line = |line: &str| run(&Vec::from_iter(line.split(' ')));
     let stdout_of = |line: &str| run_line(line).with_code(0).stdout;
@@ -38,12 +30,12 @@ fn placement_is_rebuilt_from_the_stores_of_version_5() {
     };
 
     // The stores wait for a placement that shows the floor, but answer the survey.
-    let _stores = [1, 2, 3].map(|index| start("store", index, vec![placement.clone()]));
+    let _stores = [1, 2, 3].map(|index| start_process(&up, index, &format!("store-{index}")));
     let stores = addresses[1..].join(",");
     let recover = format!("recover placement --stores {stores} --advertise {}", addresses[0]);
     await_success(&format!("{recover} --data rebuilt --apply"));
     std::fs::rename(up.home().join("rebuilt"), up.data.join("placement-0")).unwrap();
-    let _member = start("placement", 0, Vec::new());
+    let _member = start_process(&up, 0, "placement-0");
     // A rebuild leaves the cluster degraded until the operator has set its rules.
     await_success("settings reset placement.rules");
     await_success("status");
