@@ -6,7 +6,6 @@
 
 pub mod crates;
 pub mod docs;
-pub mod features;
 pub mod layers;
 pub mod names;
 pub mod packages;

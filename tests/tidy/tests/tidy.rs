@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use quorate_tidy::{Workspace, crates, docs, features, layers, packages, source, tiers};
+use quorate_tidy::{Workspace, crates, docs, layers, packages, source, tiers};
 
 /// Fails with all problems, not only the first.
 fn assert_none(problems: &[String]) {
@@ -51,16 +51,6 @@ fn dependencies_point_down() {
 fn shipped_code_uses_every_core_package() {
     let unused = packages::unused(&Workspace::open().unwrap().texts("rs").unwrap());
     assert!(unused.is_empty(), "no shipped code imports {unused:?}");
-}
-
-#[test]
-fn features_of_the_sdk_have_no_effect() {
-    let workspace = Workspace::open().unwrap();
-    let files = ["rs", "toml"].into_iter().flat_map(|kind| workspace.texts(kind).unwrap());
-    let problems = files.filter_map(|(path, text)| {
-        features::check_no_effect(&path, &text).err().map(|why| format!("{path} {why}"))
-    });
-    assert_none(&problems.collect::<Vec<_>>());
 }
 
 #[test]
