@@ -55,6 +55,7 @@ set_up
 # Prints a constant of the sources. $1: its name, $2: the commit, if not this checkout.
 constant() { git -C "$QUORATE_ROOT" grep -hoE "const $1: u32 = [0-9]+" "${@:2}" -- '*.rs' | sed 's/.* //'; }
 if [ "$(constant KNOWN_VERSION "$commit")" -ge "$(constant FLOOR_VERSION)" ]; then
+    scripts/examples.sh "$commit"
     tests=(upgrade::rolling:: upgrade::stored_features:: upgrade::lower_version:: procedures::an_upgrade)
 else
     tests=(upgrade::stopped:: procedures::a_stopped_upgrade)

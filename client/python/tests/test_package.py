@@ -12,6 +12,9 @@ import quorate
 from quorate.testing import Cluster
 from support import ROOT, run_python
 
+# scripts/examples.sh names the manual of an earlier release.
+MANUAL = Path(os.environ.get("QUORATE_MANUAL", ROOT))
+
 
 @pytest.mark.parametrize("name", quorate.aio.__all__)
 def test_both_clients_have_the_same_interface(name: str) -> None:
@@ -54,7 +57,7 @@ def test_the_version_is_the_programs() -> None:
 @pytest.mark.usefixtures("quorate_client")
 @pytest.mark.parametrize("page", ["README.md", "docs/python.md"])
 def test_the_examples_run(quorate_cluster: Cluster, page: str) -> None:
-    code = "".join(re.findall(r"^```python\n(.*?)^```$", (ROOT / page).read_text(), re.MULTILINE | re.DOTALL))
+    code = "".join(re.findall(r"^```python\n(.*?)^```$", (MANUAL / page).read_text(), re.MULTILINE | re.DOTALL))
     printed = run_python(code.replace("127.0.0.1:2379", quorate_cluster.placement))
     assert printed and printed.splitlines() == re.findall(r"# prints: (.*)", code)
 
@@ -63,7 +66,7 @@ def test_the_examples_run(quorate_cluster: Cluster, page: str) -> None:
 def test_the_tutorial_reads_its_table(
     quorate_cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    page = (ROOT / "docs/tutorial.md").read_text()
+    page = (MANUAL / "docs/tutorial.md").read_text()
     commands, code = page.split("## Part 2")[1].split("```python\n")
     monkeypatch.setenv("QUORATE_PLACEMENT", quorate_cluster.placement)
     (tmp_path / "quorate").symlink_to(quorate_cluster.program)
