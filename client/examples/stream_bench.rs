@@ -227,6 +227,7 @@ impl tikv_server::Tikv for StubCluster {
         kv_scan_lock(kvrpcpb::ScanLockRequest) -> kvrpcpb::ScanLockResponse,
         kv_resolve_lock(kvrpcpb::ResolveLockRequest) -> kvrpcpb::ResolveLockResponse,
         kv_delete_range(kvrpcpb::DeleteRangeRequest) -> kvrpcpb::DeleteRangeResponse,
+        split_region(kvrpcpb::SplitRegionRequest) -> kvrpcpb::SplitRegionResponse,
         unsafe_destroy_range(kvrpcpb::UnsafeDestroyRangeRequest) -> kvrpcpb::UnsafeDestroyRangeResponse,
     }
 }
@@ -266,10 +267,12 @@ impl pd_server::Pd for StubCluster {
         }))
     }
 
-    async fn get_store(&self, _: Request<pdpb::GetStoreRequest>) -> Reply<pdpb::GetStoreResponse> {
+    async fn get_all_stores(
+        &self,
+        _: Request<pdpb::GetAllStoresRequest>,
+    ) -> Reply<pdpb::GetAllStoresResponse> {
         let store = metapb::Store { id: 1, address: self.address.clone(), ..Default::default() };
-        let header = self.header();
-        Ok(Response::new(pdpb::GetStoreResponse { header, store: Some(store), stats: None }))
+        Ok(Response::new(pdpb::GetAllStoresResponse { header: self.header(), stores: vec![store] }))
     }
 
     type TsoStream = Replies<pdpb::TsoResponse>;
@@ -280,7 +283,7 @@ impl pd_server::Pd for StubCluster {
         get_prev_region(pdpb::GetRegionRequest) -> pdpb::GetRegionResponse,
         get_region_by_id(pdpb::GetRegionByIdRequest) -> pdpb::GetRegionResponse,
         batch_scan_regions(pdpb::BatchScanRegionsRequest) -> pdpb::BatchScanRegionsResponse,
-        get_all_stores(pdpb::GetAllStoresRequest) -> pdpb::GetAllStoresResponse,
+        get_store(pdpb::GetStoreRequest) -> pdpb::GetStoreResponse,
         update_gc_safe_point(pdpb::UpdateGcSafePointRequest) -> pdpb::UpdateGcSafePointResponse,
         get_gc_state(pdpb::GetGcStateRequest) -> pdpb::GetGcStateResponse,
         update_service_gc_safe_point(pdpb::UpdateServiceGcSafePointRequest) -> pdpb::UpdateServiceGcSafePointResponse,

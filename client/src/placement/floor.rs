@@ -1,5 +1,5 @@
 //! Keeps data requests away from a cluster that serves below the floor, whose stores may misread
-//! them (`docs/design/routing.md#wire-compatibility`).
+//! them (`docs/design/routing.md#cluster-versions`).
 //!
 //! Administrative calls are not checked, because they upgrade such a cluster. A refusal is not
 //! remembered, so a client works as soon as the version is raised.

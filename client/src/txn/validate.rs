@@ -88,10 +88,6 @@ impl Client {
                     Some(Fingerprint::Value { hash, .. }) => (hash.as_bytes().to_vec().into(), 0),
                     // Only scans read keys without their values.
                     Some(Fingerprint::Exists) => return None,
-                    // An older store would ignore `commit_ts`, but refuses an aligned request.
-                    Some(Fingerprint::Version { .. }) if !self.inner.alignment.is_required() => {
-                        return None;
-                    }
                     Some(Fingerprint::Version { at, .. }) => (Bytes::new(), at.as_u64()),
                 };
                 let is_inside = route.region.range.contains(&mode.routing_key(key));

@@ -78,6 +78,14 @@ pub(crate) struct State {
     pub(crate) held_member_calls: usize,
     /// While true, placement delays its responses to `GetMembers`.
     pub(crate) hides_members: bool,
+    /// If set, placement acts as 0.1.8 at this cluster version: only its settings show the version.
+    pub(crate) unannounced_version: Option<u32>,
+    /// If true, the client lacks the role that reads the settings.
+    pub(crate) denies_settings: bool,
+    /// Number of requests for the settings.
+    pub(crate) settings_calls: usize,
+    /// The release that placement reports for every store.
+    pub(crate) store_release: String,
     /// The logical part of the last allocated timestamp.
     pub(crate) timestamp: u64,
     /// Milliseconds by which placement's clock has advanced.

@@ -3,6 +3,7 @@
 //! Tests of the client against real gRPC servers on loopback with scripted responses, and
 //! against a mock cluster in virtual time.
 
+mod admin;
 mod arguments;
 mod cancellation;
 mod cluster;
@@ -10,6 +11,7 @@ mod durations;
 mod ended_runtime;
 mod failures;
 mod fallback;
+mod floor;
 mod lock_expiry;
 mod mvcc;
 mod operations;

@@ -3,7 +3,8 @@
 use std::pin::Pin;
 
 use futures::{Stream, StreamExt};
-use quorate_proto::metadata::KNOWN_MEMBERS;
+use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::metadata::{CLUSTER_VERSION, KNOWN_MEMBERS};
 use quorate_proto::wire::pdpb::pd_server::{Pd, PdServer};
 use quorate_proto::wire::placement::placement_server::{Placement, PlacementServer};
 use quorate_proto::wire::{metapb, pdpb, placement as wire};
@@ -11,7 +12,7 @@ use quorate_proto::{Region, StoreId};
 use tokio::net::TcpListener;
 use tonic::{Request, Response, Status, Streaming, transport};
 
-use crate::cluster::Shared;
+use crate::{admin::Admin, cluster::Shared};
 
 type RpcResult<T> = Result<Response<T>, Status>;
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -25,6 +26,7 @@ struct Member {
 pub(crate) async fn serve(index: usize, state: Shared, listener: TcpListener) {
     let member = Member { index, state };
     transport::Server::builder()
+        .add_service(Admin(member.state.clone()))
         .add_service(PdServer::new(member.clone()))
         .add_service(PlacementServer::new(member))
         .serve_with_incoming(
@@ -87,7 +89,12 @@ impl Pd for Member {
         };
         let members: Vec<_> = state.members.iter().enumerate().map(member).collect();
         let leader = members.get(state.leader_index).cloned();
-        Ok(Response::new(pdpb::GetMembersResponse { header, members, leader, etcd_leader: None }))
+        let mut response =
+            Response::new(pdpb::GetMembersResponse { header, members, leader, etcd_leader: None });
+        if state.unannounced_version.is_none() {
+            response.metadata_mut().insert(CLUSTER_VERSION, KNOWN_VERSION.into());
+        }
+        Ok(response)
     }
 
     type TsoStream = ResponseStream<pdpb::TsoResponse>;
@@ -108,7 +115,7 @@ impl Pd for Member {
                 physical: 1_000 + state.clock_ms,
                 logical: state.timestamp as i64,
             });
-            Ok(pdpb::TsoResponse { header, count, timestamp })
+            Ok(pdpb::TsoResponse { header, count, timestamp, last_block: 0 })
         });
         Ok(Response::new(Box::pin(responses)))
     }
@@ -207,6 +214,7 @@ impl Pd for Member {
         let store = |(id, address): (&StoreId, &String)| metapb::Store {
             id: id.0,
             address: address.clone(),
+            version: state.store_release.clone(),
             ..Default::default()
         };
         let stores = state.addresses.iter().map(store).collect();

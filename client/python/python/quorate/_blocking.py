@@ -78,7 +78,7 @@ class Client(_shared.BaseClient):
     def increment(self, key: Data, by: int = 1, *, ttl: Duration | None = None, name: str | None = None) -> int:
         """Adds `by` to the decimal 64-bit integer at `key`, and returns the sum. An absent key counts as 0.
 
-        A key that this call creates expires after `ttl`, which needs cluster version 19. An existing key keeps its TTL.
+        A key that this call creates expires after `ttl`. An existing key keeps its TTL.
         """
         return result(self._native.increment(key, by, seconds(ttl), self._optional_name(name)))
 
