@@ -65,11 +65,13 @@ fn config_errors_take_one_line() {
 }
 
 #[test]
-fn a_value_that_an_earlier_release_accepted_is_replaced_with_a_warning() {
+fn a_value_outside_its_range_is_shown_with_a_warning_and_refused_by_a_process() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("store.toml");
     std::fs::write(&file, "[snapshot]\nsending = 5000\n").unwrap();
     let shown = show(home.path(), &file, &[]).with_code(0);
-    assert!(shown.stdout.contains("snapshot.sending\t1024\n"), "{shown:?}");
-    assert!(shown.stderr.contains("using 1024") && !shown.stderr.contains("refuse"), "{shown:?}");
+    assert!(shown.stdout.contains("snapshot.sending\t5000\n"), "{shown:?}");
+    assert!(shown.stderr.contains("would refuse"), "{shown:?}");
+    run(home.path(), &["store", "--config", &file.display().to_string()])
+        .assert_fails(1, &["snapshot.sending", "1024"]);
 }

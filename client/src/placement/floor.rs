@@ -16,6 +16,12 @@ use super::PlacementClient;
 use crate::base::error::{Error, Result};
 
 impl PlacementClient {
+    /// Returns true if the cluster is known to serve at or above the floor. This is not a stable API.
+    #[doc(hidden)]
+    pub fn has_reached_floor(&self) -> bool {
+        self.core.has_reached_floor.load(Ordering::Relaxed)
+    }
+
     /// Fails if the cluster serves below [`FLOOR_VERSION`].
     pub(crate) async fn check_floor(
         &self,

@@ -6,14 +6,28 @@ use quorate_proto::version::FLOOR_VERSION;
 use quorate_test_support::{ClusterShape, program};
 
 use super::mixed::MixedCluster;
-use super::{TIMEOUT, older_program, raise_version, restart, run_older};
+use super::{TIMEOUT, listed_version, older_program, raise_version, restart, run_older};
 use crate::released::{assert_numbered_keys, unpack};
 use crate::run_cli;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an older program: scripts/upgrade.sh"]
 async fn a_raise_to_the_floor_allows_a_rolling_upgrade() {
-    raise_and_roll(start_archive("21a1103").await).await;
+    let mixed = start_archive("21a1103").await;
+    let cluster = &mixed.cluster;
+    // The package is installed before the restarts, so these are the new program's commands.
+    let raise = format!("`quorate settings set cluster_version={FLOOR_VERSION}`");
+    let may_stop = format!("may-stop {} --wait 60", cluster.stores[0].address);
+    let advises_raise = || {
+        ["status --wait-settled 60", &may_stop]
+            .map(|line| run_cli(cluster, line).with_code(0).stdout.contains(&raise))
+    };
+    assert_eq!(advises_raise(), [true, true]);
+    assert_eq!(listed_version(|arguments| cluster.quorate(arguments)), mixed.version);
+    run_cli(cluster, "backup create repo").assert_fails(1, &[&raise]);
+    raise_version(FLOOR_VERSION, |arguments| cluster.quorate(arguments));
+    assert_eq!(advises_raise(), [false, false]);
+    roll(mixed).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -24,7 +38,8 @@ async fn a_waiting_store_returns_to_the_older_release_for_the_raise() {
     restart(&mut mixed.cluster.stores[0], &older_program());
     mixed.await_healthy();
     assert_eq!(mixed.version_in_older(), mixed.version);
-    raise_and_roll(mixed).await;
+    raise_version(FLOOR_VERSION, |arguments| run_older(&mixed.cluster, arguments));
+    roll(mixed).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -66,11 +81,6 @@ async fn start_archive(commit: &str) -> MixedCluster {
         position += 1;
     })
     .await
-}
-
-async fn raise_and_roll(mixed: MixedCluster) {
-    raise_version(FLOOR_VERSION, |arguments| run_older(&mixed.cluster, arguments));
-    roll(mixed).await;
 }
 
 /// Upgrades the stores and then placement, and writes after each restart.

@@ -34,6 +34,9 @@ fn upgrade_stopped(cluster: &mut Cluster) {
 #[ignore = "needs an older program: scripts/upgrade.sh"]
 async fn keys_and_saved_positions_survive_and_the_older_program_is_refused_afterwards() {
     let mut mixed = MixedCluster::start(ClusterShape::default(), |_| {}).await;
+    for line in ["status", "may-stop placement/1", "settings list", "region list", "kv get a"] {
+        run_cli(&mixed.cluster, line).assert_fails(1, &[FLOOR_RELEASE, "stop all of them"]);
+    }
     let mut watches = Vec::new();
     if mixed.version >= WATCHES {
         watches.push(format!("--revision {}", older_position(&mixed.cluster, "followed")));

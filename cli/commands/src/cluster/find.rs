@@ -19,6 +19,7 @@ use super::members;
 use super::packaged::PackagedNode;
 use super::tls::TlsArgs;
 use crate::exit::{CliFailure, CliResult};
+use crate::health::report::check_release;
 use crate::names::{node_address, without_scheme};
 
 /// The default data directory of `quorate up`.
@@ -177,7 +178,9 @@ impl ConnectArgs {
     /// No cluster is found, or it does not respond.
     pub async fn job_placement_client(&self) -> CliResult<PlacementClient> {
         let options = PlacementOptions { deadline: self.timeout(), ..PlacementOptions::default() };
-        self.target()?.connect(self.dialer()?, options).await
+        let placement = self.target()?.connect(self.dialer()?, options).await?;
+        check_release(&placement).await?;
+        Ok(placement)
     }
 
     /// Returns the addresses at which a command looks for placement.

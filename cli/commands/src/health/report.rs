@@ -39,18 +39,9 @@ impl ClusterReport {
     /// # Errors
     /// No placement leader responds, or the leader rejects the request or is too old.
     pub async fn fetch(placement: &PlacementClient) -> Result<Self, Error> {
-        let mut resilience = match placement.resilience().await {
-            Ok(resilience) => resilience,
-            Err(error @ Error::Refused { .. }) if !error.is_permission_denied() => {
-                check_release(placement).await?;
-                return Err(error);
-            }
-            Err(error) => return Err(error),
-        };
+        check_release(placement).await?;
+        let mut resilience = placement.resilience().await?;
         let status = resilience.status.take().unwrap_or_default();
-        if is_below_floor(&status) {
-            check_release(placement).await?;
-        }
         Ok(Self::new(status, resilience))
     }
 
@@ -153,20 +144,25 @@ impl ClusterReport {
     }
 }
 
-/// Returns whether the cluster serves below the floor, as one of 0.1.8 can. Version 0 means that it
-/// has not been founded yet.
-fn is_below_floor(status: &StatusResponse) -> bool {
-    (1..FLOOR_VERSION).contains(&status.cluster_version)
-}
-
-/// Returns the step that must precede the start of any process on this release, if there is one.
+/// Returns the step that must precede the start of any process on this release, if the cluster
+/// serves below the floor, as one of 0.1.8 can.
 pub fn upgrade_advice(status: &StatusResponse) -> Option<Advice> {
-    is_below_floor(status).then(|| advice::raise_to_floor(status.cluster_version))
+    // Version 0 means that the cluster has not been founded yet.
+    let is_below_floor = (1..FLOOR_VERSION).contains(&status.cluster_version);
+    is_below_floor.then(|| advice::raise_to_floor(status.cluster_version))
 }
 
-/// Fails if placement's leader runs a release before [`FLOOR_RELEASE`], whose reports lack fields.
-async fn check_release(placement: &PlacementClient) -> Result<(), Error> {
-    let settings = placement.settings().await?;
+/// Fails if placement's leader runs a release before [`FLOOR_RELEASE`], whose responses lack fields.
+/// Makes no call if a member has reported a version at the floor, which those of 0.1.8 do not.
+pub(crate) async fn check_release(placement: &PlacementClient) -> Result<(), Error> {
+    if placement.has_reached_floor() || placement.cluster_id() == 0 {
+        return Ok(());
+    }
+    let settings = match placement.settings().await {
+        // The command itself may not need the role `monitor`.
+        Err(error) if error.is_permission_denied() => return Ok(()),
+        result => result?,
+    };
     // The default of this setting is the newest version that the leader supports.
     let setting = settings.iter().find(|it| it.name == CLUSTER_VERSION_NAME);
     let newest = setting.and_then(|it| it.default_value.parse::<u32>().ok());
@@ -174,7 +170,7 @@ async fn check_release(placement: &PlacementClient) -> Result<(), Error> {
         return Ok(());
     }
     let found = format!("placement's leader runs a release before {FLOOR_RELEASE}");
-    Err(Error::Refused { operation: "status", reason: reason::cluster_below_floor(&found) })
+    Err(Error::Refused { operation: "connect", reason: reason::cluster_below_floor(&found) })
 }
 
 impl Names {
