@@ -161,11 +161,8 @@ impl PlacementDriver {
                 let known = state.counters().time_ceiling_ms;
                 let Some(wall_ms) = self.clock.start_term(known, at) else { return };
                 let ceiling_ms = TimestampOracle::first_ceiling(known, wall_ms);
-                let command = match state.has_eras() {
-                    true => Command::BeginEra(self.local.new_era(known.max(wall_ms), ceiling_ms)),
-                    false => Command::ExtendTime { ceiling_ms },
-                };
-                (LeaderProposal::FirstCeiling, command)
+                let era = self.local.new_era(known.max(wall_ms), ceiling_ms);
+                (LeaderProposal::FirstCeiling, Command::BeginEra(era))
             }
         };
         self.work.propose_takeover(proposal, command.encode(), at.now);
@@ -347,11 +344,7 @@ fn raise_ceiling(ctx: &mut LeaderContext<'_>) -> Duration {
     let now_ms = ctx.clock_ms();
     ctx.leader.catch_up(now_ms, ctx.at.now);
     let next_ceiling = ctx.oracle.lock().next_ceiling(ctx.at);
-    if ctx.state.has_eras() && ctx.state.era_tag().is_none() {
-        // The cluster version was raised during this term.
-        let command = Command::BeginEra(ctx.local.new_era(now_ms, now_ms));
-        ctx.propose(LeaderProposal::Ceiling, &command);
-    } else if let Some(ceiling_ms) = next_ceiling {
+    if let Some(ceiling_ms) = next_ceiling {
         ctx.propose(LeaderProposal::Ceiling, &Command::ExtendTime { ceiling_ms });
     }
     SCHEDULE_INTERVAL

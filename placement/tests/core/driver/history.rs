@@ -4,7 +4,7 @@ use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_placement::core::driver::requests::tso::Timestamps;
 use quorate_placement::core::leader::ids::LOST_IDS;
 use quorate_proto::Tso;
-use quorate_proto::history::{HISTORY_SINCE, MAX_ERAS, TimestampHistory, tag_of};
+use quorate_proto::history::{MAX_ERAS, TimestampHistory, tag_of};
 use quorate_proto::wire::placement::{ForkRequest, HistoryRequest, HostedReplica, StoreReport};
 
 use super::*;
@@ -28,14 +28,19 @@ fn start_copy(node: &TestMember, shift_ms: i64) -> TestMember {
 
 #[test]
 fn issued_timestamps_and_their_neighbours_survive_an_upgrade_and_restarts() {
-    let mut node = TestMember::of_version(HISTORY_SINCE - 1, MembershipStatus::NoCheckNeeded, 0);
+    // A leader of cluster version 12 recorded only the ceiling of its timestamps, and no era.
+    let mut node = TestMember::new(MembershipStatus::NoCheckNeeded, 0);
+    let members = (1..=3).map(member).collect();
+    node.state.apply(Command::Initialize {
+        cluster_id: 9,
+        members,
+        initial_stores: 1,
+        replicas: 3,
+        version: 12,
+    });
+    node.state.apply(Command::ExtendTime { ceiling_ms: START_MS });
+    let mut issued = vec![Tso::of_ms(START_MS - 1_000)];
     node.elect(6);
-    let mut issued = vec![issue(&mut node, 1)];
-    assert_eq!(history(&mut node).eras, []);
-    node.state.apply(Command::ChangeSettings(vec![(
-        "cluster_version".into(),
-        HISTORY_SINCE.to_string(),
-    )]));
     for shift_ms in [0, 60_000, -3_600_000, 1] {
         node.advance(5_000);
         assert!(history(&mut node).tag().is_some());

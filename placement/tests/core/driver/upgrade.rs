@@ -1,10 +1,11 @@
 //! Tests that older binaries block raising `cluster_version`, and cannot join after it is raised.
 
 use quorate_placement::core::cluster::stores::PersistedStoreState;
-use quorate_placement::core::driver::MembershipStatus;
 use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_placement::core::driver::requests::upgrade::CheckUpgrade;
+use quorate_placement::core::driver::{MembershipStatus, RefusalKind};
 use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command};
+use quorate_proto::version::FLOOR_VERSION;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{NodeId, StoreId};
 
@@ -12,11 +13,12 @@ use super::TestMember;
 use super::leadership::report;
 use crate::support::store_join_request;
 
+const OLD: u32 = FLOOR_VERSION;
 const NEW: u32 = CLUSTER_VERSION;
 
 #[test]
 fn cluster_version_waits_for_all_binaries_and_then_bars_older_ones() {
-    let mut node = TestMember::of_version(8, MembershipStatus::NoCheckNeeded, 0);
+    let mut node = TestMember::of_version(OLD, MembershipStatus::NoCheckNeeded, 0);
     node.elect(6);
     let store = |known_version| wire::JoinRequest {
         address: "s1:1".to_owned(),
@@ -38,9 +40,9 @@ fn cluster_version_waits_for_all_binaries_and_then_bars_older_ones() {
         version: NEW,
         members: (2..).map(NodeId).zip(known.iter().copied()).collect(),
     };
-    node.request(store(0)).unwrap();
-    node.request(heartbeat(8)).unwrap();
-    let message = node.request(raise(&[0])).unwrap_err().message;
+    node.request(store(OLD)).unwrap();
+    node.request(heartbeat(OLD)).unwrap();
+    let message = node.request(raise(&[OLD])).unwrap_err().message;
     let blockers =
         "placement-2 runs an older program, placement-3 does not respond, s1 runs an older";
     assert!(message.contains(blockers), "{message}");
@@ -49,7 +51,7 @@ fn cluster_version_waits_for_all_binaries_and_then_bars_older_ones() {
     node.request(raise(&[NEW, NEW])).unwrap();
 
     node.state.apply(Command::ChangeSettings(vec![("cluster_version".into(), NEW.to_string())]));
-    for refusal in [node.request(store(0)).unwrap_err(), node.request(member(0)).unwrap_err()] {
+    for refusal in [node.request(store(OLD)).unwrap_err(), node.request(member(OLD)).unwrap_err()] {
         assert!(refusal.is_final() && refusal.message.contains("too old"), "{refusal}");
     }
     node.request(store(NEW)).unwrap();
@@ -58,7 +60,7 @@ fn cluster_version_waits_for_all_binaries_and_then_bars_older_ones() {
 
 #[test]
 fn a_store_that_has_replicas_blocks_the_raise_however_long_it_is_silent() {
-    let mut node = TestMember::of_version(NEW - 1, MembershipStatus::NoCheckNeeded, 0);
+    let mut node = TestMember::of_version(OLD, MembershipStatus::NoCheckNeeded, 0);
     node.elect(6);
     // The first regions are on s1 alone.
     node.request(store_join_request(1)).unwrap();
@@ -74,4 +76,20 @@ fn a_store_that_has_replicas_blocks_the_raise_however_long_it_is_silent() {
     let persisted_state = PersistedStoreState::Leaving { dead: true, to: None };
     node.state.apply(Command::ChangeStore { store: StoreId(1), persisted_state });
     node.request(raise()).unwrap();
+}
+
+#[test]
+fn the_version_cannot_be_lowered() {
+    let mut node = TestMember::leader(6);
+    for value in [OLD, OLD - 1, 1] {
+        let setting = wire::Setting {
+            name: "cluster_version".to_owned(),
+            value: value.to_string(),
+            ..Default::default()
+        };
+        let refusal =
+            node.change(wire::ChangeSettingsRequest { settings: vec![setting] }).unwrap_err();
+        assert_eq!(refusal.kind, RefusalKind::InvalidArgument);
+        assert!(refusal.message.contains(&format!("is {NEW} and cannot be lowered")), "{refusal}");
+    }
 }

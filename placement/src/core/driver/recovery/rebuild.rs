@@ -11,7 +11,6 @@ use quorate_consensus::api::ApplyTask;
 use quorate_consensus::multi_raft::{durable_entries, last_entry};
 use quorate_engine::{Engine, EngineError, MemoryEngine, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::metapb;
 use quorate_proto::wire::recovery::StoreSurvey;
 use quorate_proto::{Region, StoreId, Term, Tso};
@@ -184,9 +183,7 @@ impl SurvivingState {
         }
         // The stores know neither the retention nor the holds. With the defaults, GC would remove the
         // versions that those have kept, before anyone could set them again.
-        let holds_gc = self.state.cluster().is_none()
-            && counters.safe_point != 0
-            && allows(cluster.version, Feature::SafePoints);
+        let holds_gc = self.state.cluster().is_none() && counters.safe_point != 0;
         if holds_gc {
             let safe_point = Tso(counters.safe_point);
             let until_ms = time_ms + REBUILD_HOLD_MS;

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use quorate_proto::NodeId;
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::placement as wire;
 
 use super::{POLL_INTERVAL, REPLICATION_TIMEOUT, RequestResult};
@@ -35,14 +34,13 @@ impl LeaderContext<'_> {
     }
 
     /// Refuses a process if the newest version that it supports (`supported_version`) is below the
-    /// cluster version. Clusters below [`Feature::RolesAndRestore`] skip the check, because older
-    /// binaries do not report a version.
+    /// cluster version.
     pub(super) fn check_binary_version(
         &self,
         supported_version: u32,
     ) -> Result<(), PlacementRefusal> {
         let version = self.cluster_version();
-        if supported_version >= version || !allows(version, Feature::RolesAndRestore) {
+        if supported_version >= version {
             return Ok(());
         }
         let message = format!(
