@@ -1,7 +1,7 @@
 //! Tests of TTLs, operation ids and watches over longer periods than a simulation covers.
 
 use bytes::Bytes;
-use quorate_client::idempotency::{self, WriteSession, named};
+use quorate_client::idempotency::{WriteSession, named, wrap};
 use quorate_consensus::time::Instant;
 use quorate_engine::{Cf, Reader as _};
 use quorate_proto::checksum::Checksum;
@@ -26,10 +26,6 @@ use super::merge::{commit_command, prepare};
 use super::world::{World, child, context, dump, region, stamp};
 
 const NOW: u64 = 1_800_000_000_000;
-
-fn wrap(id: &OperationId, write: RequestCmd) -> RequestCmd {
-    quorate_proto::map_as_public(write, |write| idempotency::wrap(id, write))
-}
 
 fn world() -> World {
     World::new(vec![region(1, "", "")])

@@ -46,8 +46,8 @@ pub(in crate::core) fn is_valid_raise(from: Epoch, to: Epoch) -> bool {
 }
 
 /// Returns true for the region that starts at `SENTINEL_START`, where a new cluster's last region
-/// begins. Early releases refuse to merge it, and all replicas must apply a command identically, so
-/// that boundary is permanent.
+/// begins. Every release refuses to merge it, and all replicas must apply an old command
+/// identically, so that boundary is permanent.
 pub(in crate::core) fn starts_at_initial_sentinel(region: &Region) -> bool {
     region.range.start == SENTINEL_START
 }

@@ -3,7 +3,7 @@
 //!
 //! A copy is kept in [`Cf::Meta`], outside every region's keys, until an administrator collects it.
 //! It shares the write-ahead log with the deletion that follows, so no crash keeps that deletion
-//! and loses the copy. Older releases ignore it.
+//! and loses the copy.
 //!
 //! ```text
 //! kept/REGION INDEX                   a `SavedReplica`
