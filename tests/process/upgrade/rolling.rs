@@ -4,13 +4,14 @@
 use std::time::Duration;
 
 use quorate_proto::limits::KNOWN_VERSION;
-use quorate_test_support::{Cluster, ClusterShape, eventually, program, until};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, eventually, program, until};
 use quorate_tests::etcd::{Activity, GrpcLoad, split_or_merge};
 
 use super::{
     TIMEOUT, assert_downgrade_refused, assert_older_joins_refused, older_position, older_program,
     raise_version, restart, run_older, run_older_line, start_older_gateway,
 };
+use crate::etcd::layout_1::mark_as_layout_1;
 use crate::load::{LoadOptions, TestLoad};
 use crate::released::assert_consistent;
 use crate::{all_prefixes, clients, run_cli};
@@ -202,6 +203,25 @@ async fn etcd_clients_see_a_correct_history_through_a_rolling_upgrade() {
     load.wait_for(&Activity::ALL).await;
     let coverage = load.finish().await;
     assert!(coverage["resumed watches"] > 0, "{coverage:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an older program: scripts/upgrade.sh"]
+async fn older_gateways_keep_serving_while_a_new_one_upgrades_layout_1() {
+    let cluster = Cluster::start_program(ClusterShape::small(), &older_program()).await;
+    let mut gateways = [1, 2].map(|number| start_older_gateway(&cluster, number));
+    gateways.iter_mut().for_each(|gateway| gateway.wait_ready(TIMEOUT));
+    gateways.iter_mut().for_each(TestProcess::kill);
+    mark_as_layout_1(&cluster.client().await).await;
+    gateways.iter_mut().for_each(TestProcess::start);
+    let load = GrpcLoad::start(gateways.iter().map(|gateway| &gateway.address));
+    load.wait_for_each_gateway().await;
+
+    restart(&mut gateways[0], &program());
+    gateways[0].wait_ready(TIMEOUT);
+    load.wait_for_each_gateway().await;
+    load.wait_for(&Activity::ALL).await;
+    load.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

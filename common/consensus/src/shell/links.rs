@@ -220,6 +220,21 @@ pub(super) async fn connect(
     }
 }
 
+/// Prepares the frames of one stream.
+struct Encoder {
+    cluster: Arc<dyn AddressResolver>,
+    plane: Plane,
+    compressor: Compressor,
+}
+
+impl Encoder {
+    fn frame(&mut self, frame: Frame) -> Frame {
+        // The version is read after the frame has left the outbox, so it covers all its entries.
+        let required_version = required_version(self.cluster.as_ref(), self.plane);
+        self.compressor.frame(Frame { required_version, ..frame })
+    }
+}
+
 /// Drains `outbox` until it is closed. `control` is the outbox of the same node's control plane.
 async fn run_link(
     (outbox, control): (Arc<Outbox>, Arc<Outbox>),
@@ -260,14 +275,9 @@ async fn run_link(
                         first: Some(first),
                         counters: counters.clone(),
                     };
-                    let cluster = Arc::clone(&addresses);
-                    let mut compressor = Compressor::new(Arc::clone(&counters));
-                    // The version is read after a frame has left the outbox, so it covers the
-                    // frame's entries.
-                    let frames = frames.map(move |frame| {
-                        let required_version = required_version(cluster.as_ref(), plane);
-                        compressor.frame(Frame { required_version, ..frame })
-                    });
+                    let compressor = Compressor::new(counters.clone());
+                    let mut encoder = Encoder { cluster: addresses.clone(), plane, compressor };
+                    let frames = frames.map(move |frame| encoder.frame(frame));
                     let mut client = PeerClient::new(channel)
                         .max_encoding_message_size(MAX_ACCEPTED_FRAME_BYTES);
                     let ended = tokio::select! {
