@@ -34,7 +34,7 @@ fn old_stores_wait_for_placement_which_does_not_wait_for_a_dead_store() {
     stores.iter().for_each(await_reason);
     // A member with an empty disk must not found another cluster beside the waiting stores.
     start_process(&up, 0, "placement-empty")
-        .assert_exits_with_error(RECOVERY_TIMEOUT, &["cluster"]);
+        .assert_exits_with_error(RECOVERY_TIMEOUT, &["already bootstrapped"]);
     stores[0].terminate();
     assert!(stores[0].wait_for_exit(RECOVERY_TIMEOUT).success());
     stores[0].start();
