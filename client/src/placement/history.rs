@@ -28,7 +28,7 @@ impl PlacementClient {
     /// As [`Self::join`].
     #[doc(hidden)]
     pub async fn fork_history(&self) -> Result<()> {
-        let request = ForkRequest { cluster_id: self.cluster_id() };
+        let request = ForkRequest { cluster_id: self.cluster_id(), is_member: false };
         let call = |channel| async move { HistoryClient::new(channel).fork(request).await };
         self.core.call("fork_history", self.deadline(), call).await.map(drop)
     }
