@@ -276,6 +276,7 @@ impl pd_server::Pd for StubCluster {
     }
 
     type TsoStream = Replies<pdpb::TsoResponse>;
+    type QueryRegionStream = Replies<pdpb::QueryRegionResponse>;
 
     refuse! {
         tso(Streaming<pdpb::TsoRequest>) -> Self::TsoStream,
@@ -289,6 +290,12 @@ impl pd_server::Pd for StubCluster {
         update_service_gc_safe_point(pdpb::UpdateServiceGcSafePointRequest) -> pdpb::UpdateServiceGcSafePointResponse,
         advance_txn_safe_point(pdpb::AdvanceTxnSafePointRequest) -> pdpb::AdvanceTxnSafePointResponse,
         advance_gc_safe_point(pdpb::AdvanceGcSafePointRequest) -> pdpb::AdvanceGcSafePointResponse,
+        get_gc_safe_point(pdpb::GetGcSafePointRequest) -> pdpb::GetGcSafePointResponse,
+        scatter_region(pdpb::ScatterRegionRequest) -> pdpb::ScatterRegionResponse,
+        split_regions(pdpb::SplitRegionsRequest) -> pdpb::SplitRegionsResponse,
+        split_and_scatter_regions(pdpb::SplitAndScatterRegionsRequest) -> pdpb::SplitAndScatterRegionsResponse,
+        get_operator(pdpb::GetOperatorRequest) -> pdpb::GetOperatorResponse,
+        query_region(Streaming<pdpb::QueryRegionRequest>) -> Self::QueryRegionStream,
         get_min_ts(pdpb::GetMinTsRequest) -> pdpb::GetMinTsResponse,
     }
 }

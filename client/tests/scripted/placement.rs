@@ -256,6 +256,50 @@ impl Pd for Member {
         Err(Status::unimplemented("not supported by the mock placement"))
     }
 
+    async fn get_gc_safe_point(
+        &self,
+        _: Request<pdpb::GetGcSafePointRequest>,
+    ) -> RpcResult<pdpb::GetGcSafePointResponse> {
+        Err(Status::unimplemented("not supported by the mock placement"))
+    }
+
+    async fn scatter_region(
+        &self,
+        _: Request<pdpb::ScatterRegionRequest>,
+    ) -> RpcResult<pdpb::ScatterRegionResponse> {
+        Err(Status::unimplemented("not supported by the mock placement"))
+    }
+
+    async fn split_regions(
+        &self,
+        _: Request<pdpb::SplitRegionsRequest>,
+    ) -> RpcResult<pdpb::SplitRegionsResponse> {
+        Err(Status::unimplemented("not supported by the mock placement"))
+    }
+
+    async fn split_and_scatter_regions(
+        &self,
+        _: Request<pdpb::SplitAndScatterRegionsRequest>,
+    ) -> RpcResult<pdpb::SplitAndScatterRegionsResponse> {
+        Err(Status::unimplemented("not supported by the mock placement"))
+    }
+
+    async fn get_operator(
+        &self,
+        _: Request<pdpb::GetOperatorRequest>,
+    ) -> RpcResult<pdpb::GetOperatorResponse> {
+        Err(Status::unimplemented("not supported by the mock placement"))
+    }
+
+    type QueryRegionStream = ResponseStream<pdpb::QueryRegionResponse>;
+
+    async fn query_region(
+        &self,
+        _: Request<Streaming<pdpb::QueryRegionRequest>>,
+    ) -> RpcResult<Self::QueryRegionStream> {
+        Err(Status::unimplemented("not supported by the mock placement"))
+    }
+
     async fn get_min_ts(
         &self,
         _: Request<pdpb::GetMinTsRequest>,

@@ -348,9 +348,12 @@ async fn pump(
         store.state.lock().unwrap().messages += 1;
         let mut response = BatchCommandsResponse::default();
         for (request, id) in message.requests.into_iter().zip(message.request_ids) {
-            if let Some(RequestCmd::Once(_)) = request.cmd {
-                // Respond like a store that does not support idempotent writes (`Once`) yet.
-                response.responses.push(Entry { cmd: None });
+            if let Some(RequestCmd::Once(once)) = request.cmd {
+                // Respond like a store that lacks placement's time, so that the id is dropped.
+                let no_operation_ids = Some(errorpb::NoOperationIds {});
+                let error = errorpb::Error { no_operation_ids, ..Default::default() };
+                let refusal = refuse(&once.write.unwrap().cmd.unwrap(), error);
+                response.responses.push(Entry { cmd: Some(refusal) });
                 response.request_ids.push(id);
                 continue;
             }
@@ -373,6 +376,7 @@ async fn pump(
 }
 
 serve_streams_without! {
+    split_region(kvrpcpb::SplitRegionRequest) -> kvrpcpb::SplitRegionResponse,
     unsafe_destroy_range(kvrpcpb::UnsafeDestroyRangeRequest) -> kvrpcpb::UnsafeDestroyRangeResponse,
     kv_get(kvrpcpb::GetRequest) -> kvrpcpb::GetResponse,
     kv_scan(kvrpcpb::ScanRequest) -> kvrpcpb::ScanResponse,
