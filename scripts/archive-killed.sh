@@ -138,14 +138,26 @@ merge_and_kill_store() {
     for region in "$source" "$target"; do
         await q region transfer-leader "$region" "$first_store"
     done
-    # The merge cannot commit until store-2 has its first entry, which raises the version by 65,536.
-    kill -STOP "${pids[store-2]}"
-    q region merge "$source" --into "$target" &
-    merge=$!
-    await shows "^$source	.*	[0-9]+\.655[0-9]{2}	" region list
+    await begin_merge "$source" "$target"
     kill_process store-3
     kill -CONT "${pids[store-2]}"
     wait $merge
+}
+
+# Pauses store-2, and starts a merge of $1 into $2 as the process `merge`. The merge cannot commit
+# until store-2 has its first entry, which raises the version by 65,536. Fails if the leader notices
+# the pause first, because it then refuses the merge.
+begin_merge() {
+    kill -STOP "${pids[store-2]}"
+    q region merge "$1" --into "$2" &
+    merge=$!
+    until shows "^$1	.*	[0-9]+\.655[0-9]{2}	" region list; do
+        if is_gone $merge; then
+            kill -CONT "${pids[store-2]}"
+            return 1
+        fi
+        sleep 0.1
+    done
 }
 
 write_raw_keys() {
@@ -183,6 +195,26 @@ write_transactions() {
     q kv delete-range --txn --prefix cart/ --yes
 }
 
+# Calls the gateway's JSON API. $1: the path, $2: the request.
+etcd() {
+    curl -fsS --cacert old/certs/ca.crt --cert old/certs/admin.crt --key old/certs/admin.key \
+        "https://127.0.0.1:$((port + 8))/v3/$1" -d "$2"
+}
+
+write_etcds_keys() {
+    [ "$version" -ge 15 ] || return 0
+    "$program" etcd serve --listen="127.0.0.1:$((port + 8))" --placement="127.0.0.1:$port" \
+        --tls-ca=old/certs/ca.crt --tls-cert=old/certs/node.crt --tls-key=old/certs/node.key \
+        2>>old/logs/etcd.log &
+    pids[etcd]=$!
+    disown
+    await etcd lease/grant '{"ID": 7, "TTL": 1500000000}'
+    # In base64, the keys are `config` and `leased`, and the values are `one` and `two`.
+    etcd kv/put '{"key": "Y29uZmln", "value": "b25l"}'
+    etcd kv/put '{"key": "Y29uZmln", "value": "dHdv"}'
+    etcd kv/put '{"key": "bGVhc2Vk", "value": "b25l", "lease": 7}'
+}
+
 # The operator of a split by load has an encoding of its own.
 split_by_load() {
     [ "$version" -ge 11 ] || return 0
@@ -201,11 +233,23 @@ collect_old_versions() {
     local now_ms=$((EPOCHSECONDS * 1000 + 1000))
     q settings set gc.retention_ms=1000
     await has_collected $now_ms
-    q settings reset gc.retention_ms
+    q settings set gc.retention_ms=31536000000
 }
 
 has_collected() {
     [ "$(q status -o json | sed -n 's/.*"collected_ms": *\([0-9]*\).*/\1/p')" -ge "$1" ]
+}
+
+# Saves the position of a watch with the flags $2 as `positions/$1`, and then writes its key.
+save_position() {
+    q kv watch followed --limit 0 "${@:2}" 2>&1 | awk 'END { print $NF }' >"old/positions/$1"
+    q kv put followed "$1" "${@:2}"
+}
+
+save_positions() {
+    mkdir old/positions
+    save_position watch
+    [ "$version" -lt 12 ] || save_position feed --txn
 }
 
 found_cluster
@@ -218,7 +262,9 @@ merge_and_kill_store
 change_access
 write_raw_keys
 write_transactions
+write_etcds_keys
 collect_old_versions
+save_positions
 for name in "${!pids[@]}"; do
     kill_process "$name"
 done
