@@ -75,8 +75,12 @@ impl MixedCluster {
     #[track_caller]
     pub(super) fn upgrade_store_too_early(&mut self) {
         restart(&mut self.cluster.stores[0], &program());
-        let advice = await_log(&self.cluster.stores[0], FLOOR_RELEASE);
-        assert!(advice.contains(&format!("cluster_version={FLOOR_VERSION}")), "{advice}");
+        let cause = format!("the cluster has version {}", self.version);
+        let advice = await_log(&self.cluster.stores[0], &cause);
+        let raise = format!("cluster_version={FLOOR_VERSION}");
+        for fragment in ["all processes", FLOOR_RELEASE, &raise] {
+            assert!(advice.contains(fragment), "{advice}");
+        }
         self.write("waiting");
         let page = self.cluster.stores[0].page("/ready?local=1").unwrap();
         assert_eq!(page.status, 503, "{}", page.body);
@@ -99,8 +103,7 @@ impl MixedCluster {
 pub(super) fn await_log(process: &TestProcess, text: &str) -> String {
     let line = until(&format!("{} logs {text:?}", process.name), TIMEOUT, || {
         let log = process.log_text();
-        // A process of the older program logs its own release when it starts.
-        let line = log.lines().rfind(|line| line.contains(text) && !line.contains(" INFO "));
+        let line = log.lines().rfind(|line| line.contains(text));
         line.map(str::to_owned).ok_or(log)
     });
     println!("{}: {line}", process.name);

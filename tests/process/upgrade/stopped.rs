@@ -106,7 +106,7 @@ async fn a_rolling_upgrade_is_refused_at_each_meeting_and_harms_no_data() {
     // Placement refuses an older store that restarts, which leaves its directory usable.
     stop_if_running(&mut stores[1]);
     stores[1].start();
-    assert_start_refused(&mut stores[1], &["too old", FLOOR_RELEASE]);
+    assert_start_refused(&mut stores[1], &["too old", "start the newer version"]);
     start_on(&mut stores[1], &program());
 
     for process in [&mut stores[2], &mut mixed.cluster.placements[2]] {
@@ -119,7 +119,8 @@ async fn a_rolling_upgrade_is_refused_at_each_meeting_and_harms_no_data() {
 /// Waits until a new process has refused an older one, and has named the release to install.
 #[track_caller]
 fn await_refusal(process: &TestProcess) {
-    await_log(process, FLOOR_RELEASE);
+    let line = await_log(process, &format!("older than {FLOOR_RELEASE}"));
+    assert!(line.contains("install"), "{line}");
 }
 
 /// Stops a process of the older program, which may have exited because of the raise.
