@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
-use quorate_proto::phrase::{self, Phrase, Subject};
+use quorate_proto::phrase;
+use quorate_proto::phrase::{Phrase, Subject};
 use quorate_proto::{NodeId, RegionId, StoreId, Term};
 
 use super::conditions::RULE_UNSATISFIABLE;

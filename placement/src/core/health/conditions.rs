@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use quorate_consensus::host::conditions::MAX_INCIDENTS;
 use quorate_consensus::time::Instant;
-use quorate_proto::phrase::{self, Phrase, Subject};
+use quorate_proto::phrase;
+use quorate_proto::phrase::{Phrase, Subject};
 use quorate_proto::wire::placement::incident::Level;
 use quorate_proto::wire::placement::{Condition, ConditionReport, Incident};
 use quorate_proto::{NodeId, StoreId};

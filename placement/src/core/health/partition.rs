@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_proto::StoreId;
-use quorate_proto::phrase::{self, Phrase};
+use quorate_proto::phrase;
+use quorate_proto::phrase::Phrase;
 
 use crate::core::cluster::events::{PendingEvent, Severity};
 use crate::core::cluster::stores::StoreContacts;

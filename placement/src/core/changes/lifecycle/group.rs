@@ -1,7 +1,8 @@
 //! The state of a Raft group as reported by its leader, from which membership changes are planned.
 
 use quorate_consensus::view::unapplied;
-use quorate_proto::phrase::{self, Phrase, Subject};
+use quorate_proto::phrase;
+use quorate_proto::phrase::{Phrase, Subject};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role};
 
 use crate::core::cluster::labels::Isolation;

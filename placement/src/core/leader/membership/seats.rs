@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use quorate_proto::phrase::{self, Phrase, Subject};
+use quorate_proto::phrase;
+use quorate_proto::phrase::{Phrase, Subject};
 use quorate_proto::wire::placement_state::OfferSeat;
 use quorate_proto::{NodeId, StoreId};
 
