@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quorate_client::Client;
 use quorate_client::bulk::{BulkRecord, BulkScan};
 use quorate_client::history::{HistoryGuard, is_fork};
-use quorate_client::{Client, Error};
 use quorate_proto::Tso;
 use quorate_proto::access::{BACKUP_HOLD, BACKUP_SERVICE};
 use tokio::{sync::mpsc, task::JoinHandle};

@@ -83,13 +83,12 @@ async fn scan(
 #[derive(Clone, Copy, Debug)]
 pub struct RegionSize {
     bytes: u64,
-    /// `None` if placement runs a release before 0.1.7.
-    keys: Option<u64>,
+    keys: u64,
 }
 
 impl From<&ListedRegion> for RegionSize {
     fn from(listed: &ListedRegion) -> Self {
-        Self { bytes: listed.approximate_bytes, keys: listed.approximate_keys }
+        Self { bytes: listed.approximate_bytes, keys: listed.approximate_keys() }
     }
 }
 
@@ -160,7 +159,7 @@ impl RegionListing {
 
     fn row(&self, RegionInfo { region, leader }: &RegionInfo, format: Format) -> Vec<Value> {
         let (range, size) = (&region.range, self.sizes.get(&region.id));
-        let (bytes, keys) = (size.map(|it| it.bytes), size.and_then(|it| it.keys));
+        let (bytes, keys) = (size.map(|it| it.bytes), size.map(|it| it.keys));
         let ([start, end], bytes) = match format {
             Format::Table => (self.bounds.texts(range), json!(bytes.map(output::bytes))),
             Format::Plain | Format::Json => {
@@ -223,7 +222,7 @@ mod tests {
         };
         let listing = RegionListing {
             regions: vec![RegionInfo { leader: Some(region.peers[0]), region }],
-            sizes: [(RegionId(2), RegionSize { bytes: 2_048, keys: Some(7) })].into(),
+            sizes: [(RegionId(2), RegionSize { bytes: 2_048, keys: 7 })].into(),
             bounds: BoundFormat::default(),
         };
         assert_eq!(
