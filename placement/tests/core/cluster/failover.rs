@@ -7,10 +7,9 @@ use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command};
 use quorate_proto::version::FLOOR_VERSION;
 use quorate_proto::{Peer, PeerId, RegionId, Role, StoreId};
 
-use super::moves::{move_replica, request};
+use super::moves::move_replica;
 use super::stores::{remove, state};
-use super::{Cluster, FIRST, ModelRegion, ModelStore};
-use crate::support::{TestState, moves, store_join_request};
+use super::{Cluster, FIRST, ModelRegion};
 
 #[test]
 fn whenever_placement_fails_over_a_move_is_finished_once() {

@@ -10,7 +10,7 @@ use quorate_proto::{KeyRange, NodeId, Peer, PeerId, Region, RegionId, Role, Stor
 
 use super::moves::{move_replica, request};
 use super::{Cluster, FIRST, ModelRegion};
-use crate::support::{TestState, adds, store_join_request};
+use crate::support::{adds, store_join_request};
 
 const SECOND: RegionId = RegionId(101);
 const COLD_RULE: &str = "1 learner where tier=cold; 3 voters where tier!=cold";

@@ -7,13 +7,11 @@ use bytes::Bytes;
 use quorate_placement::core::changes::operators::{OperatorGoal, Order};
 use quorate_placement::core::cluster::heat::KeyTraffic;
 use quorate_placement::core::cluster::report::OrderRefusal;
-use quorate_placement::core::replicated::command::Command;
 use quorate_placement::core::scheduling::schedulers::load_split::LoadSplitCounts;
 use quorate_proto::wire::placement::TrafficCounts;
 use quorate_proto::{Region, RegionId, StoreId};
 
 use super::{Cluster, FIRST, ModelRegion};
-use crate::support::TestState;
 
 const MINUTE: u64 = 60;
 

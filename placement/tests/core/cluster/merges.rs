@@ -9,7 +9,6 @@ use quorate_placement::core::replicated::command::Command;
 use quorate_proto::{LogIndex, RegionId, StoreId};
 
 use super::{Cluster, FIRST};
-use crate::support::TestState;
 
 const SECOND: RegionId = RegionId(101);
 const THIRD: RegionId = RegionId(102);

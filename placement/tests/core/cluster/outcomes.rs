@@ -8,7 +8,6 @@ use quorate_proto::StoreId;
 
 use super::moves::move_replica;
 use super::{Cluster, FIRST};
-use crate::support::TestState;
 
 fn ended(cluster: &Cluster) -> Vec<EndedOperator> {
     cluster.leader.operators().ended().cloned().collect()

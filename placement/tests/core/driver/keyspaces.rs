@@ -1,6 +1,5 @@
 //! Tests of the keyspace requests of API V2 clients.
 
-use quorate_placement::core::driver::MembershipStatus;
 use quorate_proto::wire::keyspacepb::{GetAllKeyspacesRequest, KeyspaceState, LoadKeyspaceRequest};
 use quorate_proto::wire::placement::KeyspaceChange;
 use quorate_proto::wire::placement::keyspace_entry::State;

@@ -5,7 +5,7 @@ use quorate_placement::core::driver::requests::once::{AdminChange, Once};
 use quorate_placement::core::driver::requests::regions::SplitRegions;
 use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_placement::core::driver::{
-    CallStep, DriverEffect, LeaderCall, LeaderRequest, MembershipStatus, RaftOutcome, RefusalKind,
+    CallStep, DriverEffect, LeaderCall, LeaderRequest, RaftOutcome, RefusalKind,
 };
 use quorate_placement::core::replicated::command::Command;
 use quorate_placement::core::replicated::state::receipts::MAX_RECEIPTS;

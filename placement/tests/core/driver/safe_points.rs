@@ -4,7 +4,6 @@
 use quorate_placement::core::cluster::safe_points::{
     MAX_HOLDS_PER_OWNER, MAX_OWNED_HOLDS, MAX_SERVICES,
 };
-use quorate_placement::core::driver::MembershipStatus;
 use quorate_placement::core::driver::requests::gc_holds::OwnedHold;
 use quorate_proto::Tso;
 use quorate_proto::wire::pdpb;

@@ -177,7 +177,7 @@ impl LoadSplit {
 
     /// Proposes splits. Returns a summary of what it did, or why it did nothing.
     pub(super) fn plan(&mut self, round: &mut RoundState<'_>, now: Instant) -> String {
-        let (view, settings) = (round.view, round.view.policy.hot);
+        let settings = round.view.policy.hot;
         if settings.split_load == 0.0 {
             return "is off: hot.split_load is 0".to_owned();
         }
