@@ -371,7 +371,7 @@ fn scan_request(
     let KeyRange { start_key, end_key } = range(from, to);
     match kind {
         ClientKind::Transactional => RequestCmd::Scan(Box::new(ScanRequest {
-            context: Some(quorate_proto::transcode(&context).unwrap()),
+            context: Some(context),
             start_key,
             end_key,
             limit: PAGE,

@@ -14,12 +14,6 @@ use quorate_proto::wire::placement::{
 use super::TestMember;
 
 impl TestMember {
-    fn leader_at_version(version: u32) -> Self {
-        let mut node = Self::of_version(version, MembershipStatus::NoCheckNeeded, 0);
-        node.elect(6);
-        node
-    }
-
     fn saved(&mut self, with_hashes: bool) -> SavedConfiguration {
         let request = ConfigurationRequest { with_hashes, known_checksum: None };
         self.request(request).unwrap().configuration.unwrap()
@@ -95,7 +89,7 @@ fn a_change_of_settings_is_dated_and_ends_the_checksum() {
 fn restored_rules_keep_their_meaning_and_local_settings_stay() {
     let text =
         r#"5 voters from "a/patients" to "a/patientt"; 1 voter from "b/invoices" to "b/invoicet""#;
-    let source = &mut TestMember::leader_at_version(19);
+    let source = &mut TestMember::leader_at_floor();
     let stored = [(PAUSED, "balance-leader"), (RULES, text), (RESOLUTION, "- both")];
     source.state.apply(Command::ChangeSettings(stored.map(|(a, b)| (a.into(), b.into())).into()));
     let mut saved = source.saved(false).settings;
@@ -146,18 +140,4 @@ fn a_rule_needs_its_keyspace_and_one_suitable_store() {
     let before = node.state.clone();
     assert_eq!(node.obstacle(&saved, &shop), "");
     assert_eq!(node.state, before);
-}
-
-#[test]
-fn a_cluster_version_that_cannot_enforce_a_part_is_refused() {
-    let keys = Some(QuotaKeys { prefix: "a".into(), ..Default::default() });
-    let quota = Quota { keys, limit_bytes: 1, limits_live_data: true, ..Default::default() };
-    let quotas = SavedConfiguration { quotas: vec![quota], ..Default::default() };
-    let rules = SavedConfiguration {
-        settings: settings(&[(RULES, "1 voter for etcd")]),
-        ..Default::default()
-    };
-    assert!(TestMember::leader_at_version(18).obstacle(&quotas, &[]).contains("version=19"));
-    assert_eq!(TestMember::leader_at_version(19).obstacle(&quotas, &[]), "");
-    assert!(TestMember::leader_at_version(17).obstacle(&rules, &[]).contains("version=18"));
 }

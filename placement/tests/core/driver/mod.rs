@@ -36,6 +36,7 @@ use quorate_placement::core::driver::{
 use quorate_placement::core::leader::oracle::ClockReading;
 use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, PlacementMember};
 use quorate_placement::core::replicated::state::ClusterState;
+use quorate_proto::version::FLOOR_VERSION;
 use quorate_proto::{NodeId, PeerId, Role, Term};
 
 /// Milliseconds since the Unix epoch when a test begins.
@@ -122,6 +123,13 @@ impl TestMember {
         let mut node = Self::new(MembershipStatus::NoCheckNeeded, 0);
         node.elect(term);
         assert!(node.driver.is_leader());
+        node
+    }
+
+    /// Returns the serving leader of a cluster at the floor version.
+    fn leader_at_floor() -> Self {
+        let mut node = Self::of_version(FLOOR_VERSION, MembershipStatus::NoCheckNeeded, 0);
+        node.elect(6);
         node
     }
 

@@ -1,7 +1,7 @@
 //! Tests of the requests that set and correct placement rules.
 
 use prost::Message as _;
-use quorate_placement::core::driver::{MembershipStatus, PlacementRefusal};
+use quorate_placement::core::driver::PlacementRefusal;
 use quorate_placement::core::replicated::command::{Command, StoreJoinRequest};
 use quorate_placement::core::replicated::settings::{RESOLUTION, RULES};
 use quorate_proto::StoreId;
@@ -37,15 +37,9 @@ impl TestMember {
     }
 }
 
-fn leader_of_version_17() -> TestMember {
-    let mut node = TestMember::of_version(17, MembershipStatus::NoCheckNeeded, 0);
-    node.elect(6);
-    node
-}
-
-/// Returns a leader of version 17 with rules that an earlier release has accepted.
+/// Returns a leader at the floor with rules that an earlier release has accepted.
 fn leader_with_old_rules(rules: &str) -> TestMember {
-    let mut node = leader_of_version_17();
+    let mut node = TestMember::leader_at_floor();
     node.state.apply(Command::ChangeSettings(vec![(RULES.to_owned(), rules.to_owned())]));
     node
 }
@@ -55,8 +49,6 @@ fn version_20_is_refused_until_each_way_out_of_a_rule_that_misses_keys_is_taken(
     for corrects in [false, true] {
         let node = &mut leader_with_old_rules(PATIENTS);
         let raise = [("cluster_version", "20")];
-        assert!(node.set_all(&raise).unwrap_err().message.contains("cluster_version=18`"));
-        node.set_all(&[("cluster_version", "18")]).unwrap();
         let refusal = node.set_all(&raise).unwrap_err().message;
         for part in ["`quorate settings correct-rules`", "`for raw`", PATIENTS] {
             assert!(refusal.contains(part), "{refusal}");
@@ -75,10 +67,8 @@ fn version_20_is_refused_until_each_way_out_of_a_rule_that_misses_keys_is_taken(
 fn a_new_rule_that_would_miss_keys_is_refused() {
     let refusal =
         |node: &mut TestMember, rules: &str| node.set_all(&[(RULES, rules)]).unwrap_err().message;
-    assert!(refusal(&mut leader_of_version_17(), PATIENTS).contains("cluster_version=18`"));
 
     let node = &mut leader_with_old_rules(PATIENTS);
-    node.set_all(&[("cluster_version", "18")]).unwrap();
     let added = format!("{PATIENTS}; {}", PATIENTS.replace('5', "2"));
     assert!(refusal(node, &added).contains("correct-rules"));
 
@@ -130,16 +120,7 @@ fn a_separate_store_that_restarts_without_labels_keeps_them() {
 fn rules_cover_their_bounds_until_they_are_corrected_after_the_upgrade() {
     let node = &mut leader_with_old_rules(PATIENTS);
     node.set_all(&[(RULES, PATIENTS)]).unwrap();
-    // An older member would reject anything else.
-    assert_eq!(Vec::from_iter(node.state.settings().overrides().keys()), [RULES]);
-    for refusal in [
-        node.set_all(&[(RULES, "1 voter for etcd")]).unwrap_err(),
-        node.change(CorrectRulesRequest {}).unwrap_err(),
-    ] {
-        assert!(refusal.message.contains("`quorate settings set cluster_version=18`"), "{refusal}");
-    }
 
-    node.set_all(&[("cluster_version", "18")]).unwrap();
     let both = format!(r#"{}; 7 voters from "invoices/" to "invoices0""#, node.listed_rules());
     node.set_all(&[(RULES, &both)]).unwrap();
     assert_eq!(["patients/1", "invoices/1"].map(|key| node.voters_of_txn_key(key)), [3, 7]);
@@ -166,13 +147,6 @@ fn an_older_member_stops_at_a_setting_that_it_would_refuse() {
     };
     assert_eq!([version(RESOLUTION, "both"), version("cluster_version", "18")], [18, 18]);
     assert_eq!([version(RULES, PATIENTS), version("cluster_version", "17")], [2, 2]);
-}
-
-#[test]
-fn rules_that_are_set_with_the_version_cover_both_kinds() {
-    let node = &mut leader_of_version_17();
-    node.set_all(&[(RULES, PATIENTS), ("cluster_version", "18")]).unwrap();
-    assert_eq!(node.voters_of_txn_key("patients/1"), 5);
 }
 
 #[test]

@@ -1,9 +1,9 @@
 //! Tests that older binaries block raising `cluster_version`, and cannot join after it is raised.
 
 use quorate_placement::core::cluster::stores::PersistedStoreState;
+use quorate_placement::core::driver::RefusalKind;
 use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_placement::core::driver::requests::upgrade::CheckUpgrade;
-use quorate_placement::core::driver::{MembershipStatus, RefusalKind};
 use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command};
 use quorate_proto::version::FLOOR_VERSION;
 use quorate_proto::wire::placement as wire;
@@ -18,8 +18,7 @@ const NEW: u32 = CLUSTER_VERSION;
 
 #[test]
 fn cluster_version_waits_for_all_binaries_and_then_bars_older_ones() {
-    let mut node = TestMember::of_version(OLD, MembershipStatus::NoCheckNeeded, 0);
-    node.elect(6);
+    let mut node = TestMember::leader_at_floor();
     let store = |known_version| wire::JoinRequest {
         address: "s1:1".to_owned(),
         incarnation: 1,
@@ -60,8 +59,7 @@ fn cluster_version_waits_for_all_binaries_and_then_bars_older_ones() {
 
 #[test]
 fn a_store_that_has_replicas_blocks_the_raise_however_long_it_is_silent() {
-    let mut node = TestMember::of_version(OLD, MembershipStatus::NoCheckNeeded, 0);
-    node.elect(6);
+    let mut node = TestMember::leader_at_floor();
     // The first regions are on s1 alone.
     node.request(store_join_request(1)).unwrap();
     node.request(store_join_request(2)).unwrap();
