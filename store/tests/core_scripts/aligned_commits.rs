@@ -9,7 +9,6 @@ use quorate_proto::wire::kvrpcpb::{
 };
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_store::core::execution::result::RequestFailure;
-use quorate_store::core::execution::txn_scheduler::TxnStep;
 use quorate_store::core::mvcc::{MvccReader, versions_of};
 use quorate_store::core::request::ClientRequest;
 

@@ -219,13 +219,13 @@ fn every_overwrite_and_removal_saves_exactly_the_disputed_replicas() {
 
 #[test]
 fn a_removal_without_space_for_the_copy_waits_for_space_even_if_the_dispute_ends() {
-    for (regions, bounds) in [(&[1][..], &["c", "d"][..]), (&[], &[])] {
+    for bounds in [&["c", "d"][..], &[]] {
         let mut world: World = disputed();
         world.applier.finish_removals(0).unwrap();
         remove(&mut world);
         world.applier.destroy(RegionId(2)).unwrap();
         assert!(world.get("c").is_some() && world.get("n").is_none());
-        respond(&world, regions, bounds);
+        respond(&world, bounds);
         assert_eq!(world.applier.finish_removals(10).unwrap(), [RegionId(1)]);
         assert_eq!(world.directory().disputes().saved_copies(), 1);
 
