@@ -6,7 +6,6 @@ mod protection;
 mod reset;
 mod serve;
 
-pub(crate) use self::reset::failure;
 pub use self::serve::{run_gateway, run_in_node, serve};
 pub use self::{import::EtcdImportArgs, member::EtcdMemberCommand, reset::EtcdResetArgs};
 use crate::exit::CliResult;

@@ -85,7 +85,7 @@ pub(super) async fn wait_for_gateways() {
 }
 
 /// Shows the causes that etcd's error texts omit.
-pub(crate) fn failure(error: Error) -> CliFailure {
+pub(super) fn failure(error: Error) -> CliFailure {
     if let Error::Undetermined(cause) = &error {
         CliFailure::undetermined(format!("{cause}; run the command again"))
     } else if let Error::Timeout(cause) = &error {
