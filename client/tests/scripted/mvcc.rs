@@ -75,7 +75,7 @@ impl Key {
             Ok(found) => (None, found?.1),
             Err(error) => (Some(error), Bytes::new()),
         };
-        Some(kv::KvPair { error: error.map(Box::new), key: key.clone(), value })
+        Some(kv::KvPair { error: error.map(Box::new), key: key.clone(), value, commit_ts: 0 })
     }
 
     /// Commits the lock of the transaction `start` at `commit`, or rolls it back if that is 0.

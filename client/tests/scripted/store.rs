@@ -231,6 +231,7 @@ fn apply(state: &mut State, command: RequestCmd) -> ResponseCmd {
         error: None,
         key: key.clone(),
         value: value.clone(),
+        commit_ts: 0,
     };
     fn bounds(start: &Bytes, end: &Bytes) -> (Bound<Bytes>, Bound<Bytes>) {
         let upper = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end.clone()) };
