@@ -95,5 +95,5 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
 }
 
 fn remove(store: StoreId) -> RemoveStoreRequest {
-    RemoveStoreRequest { store_id: store.get(), cancel: false, dead: false, with_store_id: 0 }
+    RemoveStoreRequest { store_id: store.get(), ..RemoveStoreRequest::default() }
 }

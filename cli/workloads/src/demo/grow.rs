@@ -107,7 +107,7 @@ async fn remove_oldest_node(cluster: &mut NodeCluster, load: &CheckedLoad) -> Cl
     let store_id = listed.iter().find(|it| it.address == node.address).map(|it| it.store_id);
     let store_id =
         store_id.ok_or_else(|| CliFailure::error(format!("{} is not listed", node.address)))?;
-    let request = RemoveStoreRequest { store_id, cancel: false, dead: false, with_store_id: 0 };
+    let request = RemoveStoreRequest { store_id, ..RemoveStoreRequest::default() };
     let replicas = cluster.placement.remove_store(request).await?;
     let mut watcher = RemovalWatcher::new(StoreId(store_id), replicas);
     let what = format!("{} has handed over its replicas and its seat, and exited", node.address);

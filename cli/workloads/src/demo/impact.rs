@@ -243,8 +243,7 @@ impl Rounds {
 
     /// Removes the added store, so that every round starts from the same state.
     async fn remove_store(&mut self, name: &str, id: StoreId) -> CliResult {
-        let request =
-            RemoveStoreRequest { store_id: id.get(), cancel: false, dead: false, with_store_id: 0 };
+        let request = RemoveStoreRequest { store_id: id.get(), ..RemoveStoreRequest::default() };
         self.cluster.placement.remove_store(request).await?;
         loop {
             let status = self.cluster.status().await?;

@@ -111,7 +111,7 @@ pub(super) async fn list(stores: &StoreCalls, store: StoreId) -> CliResult<Vec<S
         let mut client =
             ReplicasClient::new(stores.link(store).await?).max_decoding_message_size(usize::MAX);
         let listed = client.list_saved(ListSavedRequest {}).await;
-        Ok(listed.map_err(|status| stores.failure(store, &status))?.into_inner().replicas)
+        listed.map(|it| it.into_inner().replicas).map_err(|status| stores.failure(store, &status))
     };
     let replicas = Cutoff::after(Some(stores.timeout)).run(call).await?;
     Ok(replicas.into_iter().map(|replica| StoredCopy { store, replica }).collect())

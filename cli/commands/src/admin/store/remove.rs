@@ -71,7 +71,7 @@ pub async fn remove(args: &RemoveArgs) -> CliResult {
     } else if !cancel && !args.yes {
         losses::confirm_removal(&placement, &report, store).await?;
     }
-    let request = RemoveStoreRequest { store_id, cancel, dead, with_store_id: 0 };
+    let request = RemoveStoreRequest { store_id, cancel, dead, with_store_id: 0, shrink: false };
     let replicas = placement.remove_store(request).await.map_err(|it| names.failure(it))?;
     let summary = if cancel {
         format!("removal cancelled: {store} stays and keeps the replicas that have not moved yet")
@@ -110,6 +110,7 @@ pub async fn replace(args: &ReplaceArgs) -> CliResult {
         cancel: false,
         dead: true,
         with_store_id: new.get(),
+        shrink: false,
     };
     let response = placement.replace_store(request).await.map_err(|it| names.failure(it))?;
     output::note(&names.annotate(&summary(old, &downtime, new, &response)));
