@@ -9,6 +9,7 @@
 //! Transactional scans, batch scans and range deletions end at the route's boundary.
 
 use bytes::Bytes;
+use prost::Message as _;
 use quorate_placement::core::driver::requests::key_lookup::{EncodingHints, KeyEncoding, Lookup};
 use quorate_placement::core::driver::requests::routes::Previous;
 use quorate_proto::memcomparable;
@@ -371,7 +372,7 @@ fn scan_request(
     let KeyRange { start_key, end_key } = range(from, to);
     match kind {
         ClientKind::Transactional => RequestCmd::Scan(Box::new(ScanRequest {
-            context: Some(context),
+            context: Some(TxnContext::decode(context.encode_to_vec().as_slice()).unwrap()),
             start_key,
             end_key,
             limit: PAGE,

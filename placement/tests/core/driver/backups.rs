@@ -1,14 +1,13 @@
 //! Tests of the configuration that a backup reads, and that a restore checks and sets.
 
-use quorate_placement::core::driver::MembershipStatus;
 use quorate_placement::core::driver::requests::backups::CheckRestore;
 use quorate_placement::core::replicated::command::{Command, StoreJoinRequest};
 use quorate_placement::core::replicated::settings::{PAUSED, RESOLUTION, RULES};
 use quorate_proto::access::{Principal, RoleGrant};
 use quorate_proto::wire::access::{Password, PasswordChange, RoleBinding, RoleChange};
 use quorate_proto::wire::placement::{
-    CheckRestoreRequest, ConfigurationRequest, KeyspaceChange, Quota, QuotaKeys,
-    RestoreSettingsRequest, SavedConfiguration, SavedSetting,
+    CheckRestoreRequest, ConfigurationRequest, KeyspaceChange, RestoreSettingsRequest,
+    SavedConfiguration, SavedSetting,
 };
 
 use super::TestMember;
