@@ -112,11 +112,6 @@ pub struct Health {
 }
 
 impl Health {
-    /// Returns whether there is no problem.
-    pub(crate) fn is_healthy(&self) -> bool {
-        self.level == Level::Healthy
-    }
-
     /// Returns whether no problem remains that waiting could fix. An unsatisfiable rule or a slow
     /// disk needs manual action.
     pub(crate) fn is_settled(&self) -> bool {

@@ -380,7 +380,7 @@ impl<P> DemoCluster<P> {
         &mut self,
         load: Option<&CheckedLoad>,
     ) -> CliResult<Duration> {
-        let mut watcher = SettlementWatcher::until(self.deadline);
+        let watcher = SettlementWatcher::until(self.deadline);
         loop {
             let why = match watcher.poll(&self.placement).await? {
                 Settlement::Settled(quiet) => {
