@@ -2,7 +2,6 @@
 //! members is a command that begins with [`MEMBERS`].
 
 use std::collections::HashMap;
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -44,11 +43,11 @@ pub(crate) struct Padding {
 impl Padding {
     /// Appends the bytes for the entry at `index`, which are equal on all replicas.
     fn append(self, index: u64, value: &mut Vec<u8>) {
-        for position in 0..self.bytes / 8 {
+        for position in 0..self.bytes as u64 / 8 {
             let word = if self.is_compressible {
                 7
             } else {
-                BuildHasherDefault::<DefaultHasher>::new().hash_one((index, position))
+                ((index << 16) + position).wrapping_mul(0x9e37_79b9_7f4a_7c15)
             };
             value.extend_from_slice(&word.to_be_bytes());
         }
