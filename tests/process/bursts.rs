@@ -102,7 +102,7 @@ async fn pipelined_requests_do_not_close_the_connection() {
         [call(1, path), frame(DATA, 0, 1, &framed).repeat(30_000)].concat()
     };
     let header = Some(RequestHeader { cluster_id: cluster.client().await.cluster_id() });
-    let timestamp = TsoRequest { header, count: 1 }.encode_to_vec();
+    let timestamp = TsoRequest { header, count: 1, is_block: false }.encode_to_vec();
     assert_survives(&cluster.placements[0], &pipelined("/pdpb.PD/Tso", &timestamp));
     assert_survives(&cluster.stores[0], &pipelined("/tikvpb.Tikv/BatchCommands", &[]));
 }

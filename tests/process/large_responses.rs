@@ -50,7 +50,8 @@ impl StoreConnection {
     async fn send(&mut self, commands: Vec<RequestCmd>) -> Streaming<BatchCommandsResponse> {
         let request_ids = (0..commands.len() as u64).collect();
         let requests = commands.into_iter().map(|cmd| Request { cmd: Some(cmd) }).collect();
-        let message = stream::iter([BatchCommandsRequest { requests, request_ids }]);
+        let message =
+            stream::iter([BatchCommandsRequest { requests, request_ids, ..Default::default() }]);
         self.rpc.batch_commands(message.chain(stream::pending())).await.unwrap().into_inner()
     }
 
@@ -91,6 +92,7 @@ impl StoreConnection {
 fn rows(prefix: &str, count: usize, value_bytes: usize) -> Vec<KvPair> {
     let row = |number: usize| KvPair {
         error: None,
+        commit_ts: 0,
         key: format!("{prefix}{number:05}").into(),
         value: vec![number as u8; value_bytes].into(),
     };
@@ -190,7 +192,9 @@ async fn every_kind_of_large_read_is_served_whole() {
 
     let transactional = vec![
         RequestCmd::Scan(scan.into()),
-        RequestCmd::BatchGet(BatchGetRequest { context: txn.clone(), keys, version }.into()),
+        RequestCmd::BatchGet(
+            BatchGetRequest { context: txn.clone(), keys, version, need_commit_ts: false }.into(),
+        ),
         RequestCmd::ScanLock(
             ScanLockRequest { context: txn, max_version: version, ..Default::default() }.into(),
         ),

@@ -197,7 +197,7 @@ async fn replicas_move_to_a_fourth_store_while_placement_fails_over() {
 }
 
 pub(crate) fn remove_store_request(store: StoreId) -> wire::RemoveStoreRequest {
-    wire::RemoveStoreRequest { store_id: store.0, cancel: false, dead: false, with_store_id: 0 }
+    wire::RemoveStoreRequest { store_id: store.0, ..Default::default() }
 }
 
 pub(crate) async fn await_removal(placement: &PlacementClient, leaving: StoreId) {

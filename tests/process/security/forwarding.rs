@@ -98,7 +98,13 @@ async fn a_store_forwards_to_stores_only_and_with_the_callers_role() {
         shop.batch_commands(with_metadata(&to_target, messages)).await.unwrap().into_inner();
     let mut ask = async |key| {
         let requests = vec![Request { cmd: Some(RequestCmd::RawGet(get(key))) }];
-        sender.unbounded_send(BatchCommandsRequest { requests, request_ids: vec![1] }).unwrap();
+        sender
+            .unbounded_send(BatchCommandsRequest {
+                requests,
+                request_ids: vec![1],
+                ..Default::default()
+            })
+            .unwrap();
         let response = stream.next().await.unwrap().unwrap().responses.remove(0).cmd;
         let Some(ResponseCmd::RawGet(response)) = response else { panic!("{response:?}") };
         format!("{response:?}")
@@ -120,7 +126,13 @@ async fn a_store_forwards_to_stores_only_and_with_the_callers_role() {
         let (sender, messages) = futures::channel::mpsc::unbounded();
         let stream = client.batch_commands(with_metadata(&to_target, messages)).await.unwrap();
         let requests = vec![Request { cmd: Some(RequestCmd::RawBatchGet(many.clone())) }];
-        sender.unbounded_send(BatchCommandsRequest { requests, request_ids: vec![1] }).unwrap();
+        sender
+            .unbounded_send(BatchCommandsRequest {
+                requests,
+                request_ids: vec![1],
+                ..Default::default()
+            })
+            .unwrap();
         for status in [unary.unwrap_err(), stream.into_inner().message().await.unwrap_err()] {
             refusals.push((status.code(), status.message().to_owned()));
         }

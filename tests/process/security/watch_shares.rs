@@ -59,10 +59,13 @@ async fn each_reader_gets_a_share_of_the_watches_and_feeds() {
         ..Context::default()
     });
     let cursor = Some(Cursor { revision: 1, ..Cursor::default() });
-    let cmd = Some(RequestCmd::Watch(WatchRequest { context, cursor, limit_bytes: 1 }.into()));
+    let cmd = Some(RequestCmd::Watch(
+        WatchRequest { context, cursor, limit_bytes: 1, is_timed: false }.into(),
+    ));
     let polls = BatchCommandsRequest {
         requests: vec![Request { cmd }; SLOTS],
         request_ids: (0..SLOTS as u64).collect(),
+        cancelled_ids: Vec::new(),
     };
     for (name, share) in [("shop", SLOTS / 2), ("admin", SLOTS)] {
         let requests = stream::iter([polls.clone()]).chain(stream::pending());

@@ -9,7 +9,6 @@
 //! Transactional scans, batch scans and range deletions end at the route's boundary.
 
 use bytes::Bytes;
-use prost::Message as _;
 use quorate_placement::core::driver::requests::key_lookup::{EncodingHints, KeyEncoding, Lookup};
 use quorate_placement::core::driver::requests::routes::Previous;
 use quorate_proto::memcomparable;
@@ -372,7 +371,12 @@ fn scan_request(
     let KeyRange { start_key, end_key } = range(from, to);
     match kind {
         ClientKind::Transactional => RequestCmd::Scan(Box::new(ScanRequest {
-            context: Some(TxnContext::decode(context.encode_to_vec().as_slice()).unwrap()),
+            context: Some(TxnContext {
+                region_id: context.region_id,
+                region_epoch: context.region_epoch,
+                peer: context.peer,
+                ..TxnContext::default()
+            }),
             start_key,
             end_key,
             limit: PAGE,
