@@ -118,8 +118,8 @@ fn a_rule_that_misses_keys_does_not_block_the_raise_and_keeps_its_meaning() {
     assert_eq!(node.state.rules().unwrap(), rules);
 }
 
-/// The oldest stores record no version. A rebuild takes the number of replicas from the regions,
-/// so that it can be one which no change of settings accepts.
+/// The oldest stores record no version. A region can have a number of voters that is not a valid
+/// number of replicas.
 #[test]
 fn placement_that_is_rebuilt_from_old_stores_is_raised() {
     for (voters, replicas) in [(2, 1), (3, 3), (4, 3), (8, 7)] {
@@ -143,11 +143,26 @@ fn placement_that_is_rebuilt_from_old_stores_is_raised() {
 
         let mut node = TestMember::new(MembershipStatus::NoCheckNeeded, 0);
         node.state = ClusterState::load(&engine).unwrap();
+        assert_eq!(node.state.cluster().unwrap().replicas, replicas);
         node.elect(6);
         assert_eq!(version(&node), FLOOR_VERSION);
-        assert_eq!(node.state.cluster().unwrap().replicas, replicas);
         assert!(node.state.settings().are_rules_lost());
     }
+}
+
+#[test]
+fn the_raise_corrects_an_even_number_of_replicas() {
+    let mut node = TestMember::new(MembershipStatus::NoCheckNeeded, 0);
+    node.state.apply(Command::Initialize {
+        cluster_id: 9,
+        members: vec![member(1)],
+        initial_stores: 1,
+        replicas: 4,
+        version: 18,
+    });
+    node.elect(6);
+    assert_eq!(version(&node), FLOOR_VERSION);
+    assert_eq!(node.state.cluster().unwrap().replicas, 3);
 }
 
 #[test]

@@ -23,7 +23,7 @@ use crate::core::cluster::tree::SavedRegion;
 use crate::core::driver::applied::{AppliedStatus, GROUP};
 use crate::core::replicated::command::{Command, PlacementMember, labels_from_wire};
 use crate::core::replicated::record::{self, StoredRecord};
-use crate::core::replicated::settings::ClusterSettings;
+use crate::core::replicated::settings::{ClusterSettings, usable_replicas};
 use crate::core::replicated::state::{ClusterCounters, ClusterInfo, ClusterState};
 
 /// Number of ids that the rebuilt group skips, in case the old group allocated ids that no survivor
@@ -144,8 +144,10 @@ impl SurvivingState {
         let regions = replicas.filter_map(|it| Region::try_from(it.region.clone()?).ok());
         let mut regions: Vec<Region> = regions.collect();
         regions.sort_by_key(|region| (region.epoch.version, region.epoch.conf_ver));
-        // Use the highest voter count of any region, so that no replica is removed as surplus.
-        let replicas = regions.iter().map(|region| region.voters().1 as u32).max().unwrap_or(3);
+        // Use the highest voter count of any region. It can be even during a membership change, and
+        // every later change of a setting would be refused with such a number.
+        let voters = regions.iter().map(|region| region.voters().1 as u32).max().unwrap_or(3);
+        let replicas = usable_replicas(voters);
         let id = highest(|it| it.cluster_id, 0);
         let guessed = ClusterInfo { id, version: 1, initial_stores: 0, replicas };
         let mut cluster = self.state.cluster().unwrap_or(guessed);

@@ -117,8 +117,9 @@ pub fn find(name: &str) -> Result<&'static SettingDefinition, BadSetting> {
         .ok_or_else(|| BadSetting::Unknown(name.to_owned()))
 }
 
-/// Returns the number of voters that applies to a stored number of replicas. An unsafe recovery can
-/// store an even number or one above 7, which counts as the next lower valid one.
+/// Returns the number of voters that applies to a stored number of replicas. An unsafe recovery by
+/// an older release could store an even number or one above 7, which counts as the next lower valid
+/// one.
 pub(crate) fn usable_replicas(stored: u32) -> u32 {
     (stored.clamp(1, 7) - 1) | 1
 }
