@@ -47,7 +47,7 @@ write_package() {
         printf '[workspace]\n[package]\nname = "application"\nedition = "2024"\n[dependencies]\n'
         sed -n '/^\[dependencies\]$/,/^```$/{/ = /p}' "$1/docs/client.md" |
             sed "s|git = \"REPOSITORY_URL\"|path = \"$QUORATE_ROOT/client\"|"
-        grep '^foundationdb-tuple = ' "$1/Cargo.toml"
+        grep -E '^(foundationdb-tuple|thiserror) = ' "$1/Cargo.toml"
     } >Cargo.toml
 }
 
