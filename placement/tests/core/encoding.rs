@@ -1,17 +1,19 @@
 //! Tests that the wire format of replicated plans (batches of operators, their outcomes and member
-//! lifecycle records) stays stable.
+//! lifecycle records) stays stable, and that commands are stamped.
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_placement::core::replicated::command::{Command, Plan};
+use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, Plan};
+use quorate_proto::version::FLOOR_VERSION;
 use quorate_proto::wire::placement_state::goal::{self, Kind};
 use quorate_proto::wire::placement_state::{
     self as wire, End, LifecycleAim as Aim, LifecycleState as State,
 };
 
-/// Decodes a plan of the given cluster version, and checks that it encodes to the same bytes.
-fn round_trip(version: u32, plan: wire::SavePlan) -> Plan {
-    let command = wire::Command { version, kind: Some(wire::command::Kind::SavePlan(plan)) };
+/// Decodes a plan, and checks that it encodes to the same bytes.
+fn round_trip(plan: wire::SavePlan) -> Plan {
+    let command =
+        wire::Command { version: FLOOR_VERSION, kind: Some(wire::command::Kind::SavePlan(plan)) };
     let bytes = Bytes::from(command.encode_length_delimited_to_vec());
     let command = Command::decode(&mut bytes.clone()).unwrap();
     assert_eq!(command.encode(), bytes, "{command:?}");
@@ -27,41 +29,30 @@ fn operator(kind: Kind) -> wire::Operator {
 #[test]
 fn operator_goals_and_outcomes() {
     let (stores, start) = (vec![4, 5], Bytes::from_static(b"a"));
-    for (version, kind, message) in [
+    for (kind, message) in [
+        (Kind::TransferLeader(goal::TransferLeader { from: 1, to: 2 }), "leadership from s1 to s2"),
+        (Kind::Split(goal::Split { keys: vec![start.clone()] }), "split at 1 key"),
         (
-            2,
-            Kind::TransferLeader(goal::TransferLeader { from: 1, to: 2 }),
-            "leadership from s1 to s2",
-        ),
-        (2, Kind::Split(goal::Split { keys: vec![start.clone()] }), "split at 1 key"),
-        (
-            2,
             Kind::AddReplica(goal::AddReplica { to: 4, analytics: false }),
             "add a standard replica on s4",
         ),
         (
-            2,
             Kind::AddReplica(goal::AddReplica { to: 4, analytics: true }),
             "add an analytics replica on s4",
         ),
+        (Kind::MoveReplica(goal::MoveReplica { from: 1, to: 4 }), "move a replica from s1 to s4"),
+        (Kind::RemoveReplica(goal::RemoveReplica { from: 3 }), "remove the replica on s3"),
+        (Kind::Promote(goal::Promote { stores: stores.clone() }), "promote s4+s5"),
+        (Kind::Demote(goal::Demote { stores }), "demote s4+s5"),
+        (Kind::LeaveJoint(goal::LeaveJoint {}), "leave the joint configuration"),
+        (Kind::MergeInto(goal::MergeInto { target: 9, start: start.clone() }), "merge into r9"),
         (
-            2,
-            Kind::MoveReplica(goal::MoveReplica { from: 1, to: 4 }),
-            "move a replica from s1 to s4",
-        ),
-        (2, Kind::RemoveReplica(goal::RemoveReplica { from: 3 }), "remove the replica on s3"),
-        (2, Kind::Promote(goal::Promote { stores: stores.clone() }), "promote s4+s5"),
-        (2, Kind::Demote(goal::Demote { stores }), "demote s4+s5"),
-        (2, Kind::LeaveJoint(goal::LeaveJoint {}), "leave the joint configuration"),
-        (4, Kind::MergeInto(goal::MergeInto { target: 9, start: start.clone() }), "merge into r9"),
-        (
-            4,
             Kind::RollBackMerge(goal::RollBackMerge { target: 9, start }),
             "roll back the merge into r9",
         ),
     ] {
         let plan = wire::SavePlan { operators: vec![operator(kind)], ..Default::default() };
-        assert_eq!(round_trip(version, plan).operators[0].goal.to_string(), message);
+        assert_eq!(round_trip(plan).operators[0].goal.to_string(), message);
     }
     for (end, why, message) in [
         (End::Done, "", "done"),
@@ -75,7 +66,7 @@ fn operator_goals_and_outcomes() {
         let (end, why) = (end.into(), why.to_owned());
         let outcome = wire::EndedOperator { operator, end, why, ..Default::default() };
         let plan = wire::SavePlan { notes: vec![outcome], ..Default::default() };
-        assert_eq!(round_trip(5, plan).outcomes[0].outcome.to_string(), message);
+        assert_eq!(round_trip(plan).outcomes[0].outcome.to_string(), message);
     }
 }
 
@@ -95,7 +86,7 @@ fn member_states_and_intents() {
             ..Default::default()
         };
         let group = wire::GroupLifecycle { region_id: 7, members: vec![member] };
-        let plan = round_trip(2, wire::SavePlan { lifecycles: vec![group], ..Default::default() });
+        let plan = round_trip(wire::SavePlan { lifecycles: vec![group], ..Default::default() });
         let record = &plan.lifecycles[0].1[0];
         format!("{:?} {:?}", record.state, record.intent)
     };
@@ -121,4 +112,17 @@ fn member_states_and_intents() {
     ] {
         assert_eq!(decoded(State::Syncing, (0, 0), intent, node), format!("Syncing {message}"));
     }
+}
+
+#[test]
+fn a_member_that_is_too_old_for_a_raise_stops_at_its_stamp() {
+    let stamp = |name: &str, value: u32| {
+        let encoded = Command::ChangeSettings(vec![(name.to_owned(), value.to_string())]).encode();
+        wire::Command::decode_length_delimited(encoded).unwrap().version
+    };
+    assert_eq!(stamp("cluster_version", FLOOR_VERSION), FLOOR_VERSION);
+    assert_eq!(stamp("cluster_version", CLUSTER_VERSION), CLUSTER_VERSION);
+    // Members of the previous release must apply or refuse these like the others.
+    assert_eq!(stamp("cluster_version", CLUSTER_VERSION + 1), FLOOR_VERSION);
+    assert_eq!(stamp("merge.at_once", CLUSTER_VERSION), FLOOR_VERSION);
 }

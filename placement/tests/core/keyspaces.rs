@@ -114,13 +114,10 @@ fn a_grant_that_follows_the_removal_of_its_keyspace_is_refused() {
     let grant = ["a=admin", r"s=write:r\x00\x00\x01"];
     let grant = grant.map(|text| (&text.parse::<RoleGrant>().unwrap()).into()).to_vec();
     let grant = RoleChange { grant, ..Default::default() };
-    // Members of an older release would apply the grant.
-    for version in [12, CLUSTER_VERSION] {
-        let machine = &mut TestState::at_version(version, 1);
-        for state in [Enabled, Removing, Removed, Enabled] {
-            change(machine, "shop", 1, state);
-            let outcome = machine.apply(Command::ChangeRoles(grant.clone()));
-            assert_eq!(outcome == CommandOutcome::Done, version == 12 || state == Enabled);
-        }
+    let machine = &mut TestState::at_version(CLUSTER_VERSION, 1);
+    for state in [Enabled, Removing, Removed, Enabled] {
+        change(machine, "shop", 1, state);
+        let outcome = machine.apply(Command::ChangeRoles(grant.clone()));
+        assert_eq!(outcome == CommandOutcome::Done, state == Enabled);
     }
 }

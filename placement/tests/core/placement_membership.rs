@@ -54,10 +54,6 @@ fn member_join_request(number: u64) -> MemberJoinRequest {
 
 impl Group {
     fn bootstrapped(members: u64) -> Self {
-        Self::bootstrapped_at(members, CLUSTER_VERSION)
-    }
-
-    fn bootstrapped_at(members: u64, version: u32) -> Self {
         let mut machine = TestState::default();
         let member = |id| PlacementMember {
             id: NodeId(id),
@@ -70,7 +66,7 @@ impl Group {
             members: (1..=members).map(member).collect(),
             initial_stores: 1,
             replicas: 3,
-            version,
+            version: CLUSTER_VERSION,
         });
         machine.apply(Command::ExtendTime { ceiling_ms: 10_000_000 });
         let leader = Leader::new(Term(1), &machine.state, seconds(0));
@@ -402,14 +398,4 @@ fn a_cancelled_learner_is_removed() {
     });
     let refusal = group.machine.apply(Command::JoinMember(member_join_request(4)));
     assert_eq!(refusal, CommandOutcome::MemberRefused(MemberRefusal::Left(new)));
-}
-
-#[test]
-fn membership_changes_need_a_newer_cluster_version() {
-    let mut machine = Group::bootstrapped_at(1, 2).machine;
-    let refusal = machine.state.may_join_group(&member_join_request(2)).unwrap_err();
-    assert_eq!(refusal, MemberRefusal::OldVersion);
-    let change = vec![("cluster_version".to_owned(), "3".to_owned())];
-    assert_eq!(machine.apply(Command::ChangeSettings(change)), CommandOutcome::Done);
-    assert_eq!(machine.state.may_join_group(&member_join_request(2)), Ok(None));
 }

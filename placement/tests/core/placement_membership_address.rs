@@ -7,7 +7,6 @@ use quorate_placement::core::leader::PLACEMENT_GROUP;
 use quorate_placement::core::replicated::command::{
     Command, CommandOutcome, MemberJoinRequest, MemberRefusal,
 };
-use quorate_proto::version::Feature;
 use quorate_proto::{NodeId, Role};
 
 use super::{Group, member_join_request};
@@ -126,22 +125,4 @@ fn only_the_member_itself_can_change_its_address() {
     assert_eq!(decide(&group, &move_request(second)), Err(MemberRefusal::Left(second)));
     let refused = CommandOutcome::MemberRefused(MemberRefusal::Left(second));
     assert_eq!(group.machine.apply(command(second)), refused);
-}
-
-#[test]
-fn address_changes_need_a_newer_cluster_version() {
-    let mut group = Group::bootstrapped_at(1, Feature::AddressChanges.since() - 1);
-    let second = group.request_join(2);
-    group.run_until("the member has joined", |group| {
-        group.machine.state.members().contains_key(&second)
-    });
-    let refused = group.machine.state.may_join_group(&move_request(second)).unwrap_err();
-    let address_now = "10.0.0.2:2379".to_owned();
-    assert_eq!(refused, MemberRefusal::Moved { member: second, address: address_now.clone() });
-    let response = group.machine.apply(command(second));
-    assert_eq!(response, CommandOutcome::MemberRefused(refused));
-    assert_eq!(address(&group, second), address_now);
-    let change = vec![("cluster_version".to_owned(), Feature::AddressChanges.since().to_string())];
-    assert_eq!(group.machine.apply(Command::ChangeSettings(change)), CommandOutcome::Done);
-    assert_eq!(group.machine.state.may_join_group(&move_request(second)), Ok(None));
 }

@@ -186,8 +186,6 @@ fn counters_only_grow() {
     assert_eq!(machine.apply(raise(5_000)), time(0, 5_000));
     assert_eq!(machine.apply(raise(4_000)), time(5_000, 5_000));
     assert_eq!(machine.apply(raise(9_000)), time(5_000, 9_000));
-    assert_eq!(machine.apply(Command::RaiseSafePoint(7)), CommandOutcome::SafePoint(7));
-    assert_eq!(machine.apply(Command::RaiseSafePoint(3)), CommandOutcome::SafePoint(7));
 }
 
 #[test]
@@ -257,7 +255,6 @@ mod random {
             (1u64..50).prop_map(|count| Command::AllocateIds { count }),
             (0u64..9_000).prop_map(|ceiling_ms| Command::ExtendTime { ceiling_ms }),
             proptest::collection::vec(route, 1..4).prop_map(Command::SaveRegions),
-            (0u64..100).prop_map(Command::RaiseSafePoint),
             (0u64..50, 0u64..200, 0u64..200, proptest::option::of((0u64..4, 0u64..200, 0u64..80)))
                 .prop_map(|(now_ms, txn, gc, service)| {
                     let service = service.map(|(name, safe_point, until_ms)| {

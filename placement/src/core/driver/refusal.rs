@@ -114,7 +114,6 @@ pub(super) fn refusal_of(response: &CommandOutcome) -> Option<PlacementRefusal> 
         | CommandOutcome::Bootstrapped(_)
         | CommandOutcome::Ids { .. }
         | CommandOutcome::Time { .. }
-        | CommandOutcome::SafePoint(_)
         | CommandOutcome::SafePoints { .. }
         | CommandOutcome::MemberJoined(_)
         | CommandOutcome::MembersChanged => None,
@@ -160,9 +159,6 @@ impl From<MemberRefusal> for PlacementRefusal {
             // Try another member: a process of another cluster may have taken over the address that
             // the request was sent to.
             MemberRefusal::WrongCluster { .. } => RefusalKind::Unavailable,
-            MemberRefusal::OldVersion | MemberRefusal::Moved { .. } => {
-                RefusalKind::FailedPrecondition
-            }
             MemberRefusal::Left(_) | MemberRefusal::Unknown(_) => RefusalKind::NotFound,
             MemberRefusal::AddressInUse { .. } => RefusalKind::AlreadyExists,
             MemberRefusal::TooMany => RefusalKind::ResourceExhausted,

@@ -1,6 +1,5 @@
 //! Tests of the requests that set and correct placement rules.
 
-use prost::Message as _;
 use quorate_placement::core::driver::PlacementRefusal;
 use quorate_placement::core::replicated::command::{Command, StoreJoinRequest};
 use quorate_placement::core::replicated::settings::{RESOLUTION, RULES};
@@ -135,18 +134,6 @@ fn rules_cover_their_bounds_until_they_are_corrected_after_the_upgrade() {
     node.set_all(&[(RULES, "")]).unwrap();
     assert!(node.state.settings().overrides().is_empty());
     assert!(node.set_all(&[(RESOLUTION, "both")]).unwrap_err().message.contains("no setting"));
-}
-
-#[test]
-fn an_older_member_stops_at_a_setting_that_it_would_refuse() {
-    let version = |name: &str, value: &str| {
-        let encoded = Command::ChangeSettings(vec![(name.to_owned(), value.to_owned())]).encode();
-        quorate_proto::wire::placement_state::Command::decode_length_delimited(encoded)
-            .unwrap()
-            .version
-    };
-    assert_eq!([version(RESOLUTION, "both"), version("cluster_version", "18")], [18, 18]);
-    assert_eq!([version(RULES, PATIENTS), version("cluster_version", "17")], [2, 2]);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_proto::version::Feature;
+use quorate_proto::version::FLOOR_VERSION;
 use quorate_proto::wire::placement_state::command::Kind;
 use quorate_proto::wire::{metapb, placement_state as wire};
 use quorate_proto::{NodeId, Region, StoreId, Term};
@@ -17,64 +17,21 @@ use crate::core::cluster::report::leader_from_wire;
 use crate::core::cluster::tree::SavedRegion;
 use crate::core::replicated::settings;
 
-/// Returns the version that a member must know to apply a setting, or 0. An older member would
-/// refuse the setting and carry on with another state; the version stops it instead.
-fn setting_min_version((name, value): &(String, String)) -> u32 {
-    let first = Feature::RuleScopes.since();
-    match name.as_str() {
-        settings::RESOLUTION | settings::IF_RULES => first,
-        settings::CLUSTER_VERSION_NAME => {
-            let version = value.parse::<u32>().ok();
-            version.filter(|it| (first..=super::CLUSTER_VERSION).contains(it)).unwrap_or(0)
-        }
-        _ => 0,
-    }
-}
-
 impl Command {
-    /// Returns the cluster version that introduced this command's format.
-    fn min_cluster_version(&self) -> u32 {
-        match self {
-            Command::Initialize { .. }
-            | Command::JoinStore(_)
-            | Command::ActivateStore(_)
-            | Command::Bootstrap
-            | Command::AllocateIds { .. }
-            | Command::ExtendTime { .. }
-            | Command::SaveRegions(_)
-            | Command::RaiseSafePoint(_) => 1,
-            Command::SavePlan(plan) => plan.min_cluster_version(),
-            Command::ChangeStore { persisted_state, .. } => {
-                scheduling_fields::store_state_min_version(*persisted_state)
-                    .max(Feature::Plans.since())
-            }
-            Command::ChangeRoles(_) => Feature::RolesAndRestore.since(),
-            Command::ChangePassword(_) => Feature::Passwords.since(),
-            Command::UpdateQuotas(update) if update.put.iter().any(|it| it.limits_live_data) => {
-                Feature::LiveQuotas.since()
-            }
-            Command::UpdateQuotas(_) => Feature::Quotas.since(),
-            Command::ChangeKeyspace(_) => Feature::Keyspaces.since(),
-            Command::DisputeKeys(_) => Feature::DisputedKeys.since(),
-            Command::BeginEra(era) if era.min_epoch_version > 0 => Feature::RecordedCopies.since(),
-            Command::BeginEra(_) => Feature::Eras.since(),
-            Command::RegisterNode(_) | Command::OfferSeat(_) => Feature::Nodes.since(),
-            Command::ChangeSettings(changes) => {
-                changes.iter().map(setting_min_version).fold(Feature::Plans.since(), u32::max)
-            }
-            Command::DrainStore(_) | Command::HoldLeader(_) => Feature::LeaderEviction.since(),
-            Command::PauseScheduler(_) | Command::ApplyOnce(..) => Feature::Receipts.since(),
-            Command::JoinMember(request) if request.initial_member().is_some() => {
-                Feature::AnyMove.since()
-            }
-            Command::JoinMember(_) | Command::ChangeMembers { .. } => {
-                Feature::MemberChanges.since()
-            }
-            Command::ChangeSafePoints(_) => Feature::SafePoints.since(),
-        }
+    /// Returns the cluster version that a member must know to apply this command. A member that does
+    /// not know it stops, instead of refusing the command and continuing with another state.
+    fn stamp(&self) -> u32 {
+        let Command::ChangeSettings(changes) = self else { return FLOOR_VERSION };
+        let raises = changes.iter().filter(|(name, _)| name == settings::CLUSTER_VERSION_NAME);
+        let versions = raises.filter_map(|(_, value)| value.parse().ok());
+        // Every member refuses a version that no release knows, so none has to stop.
+        versions.filter(|version| *version <= CLUSTER_VERSION).fold(FLOOR_VERSION, u32::max)
     }
 
     /// Encodes the command as length-delimited protobuf, ready to propose.
+    ///
+    /// # Panics
+    /// If the command is [`Command::RaiseSafePoint`], which is never proposed.
     pub fn encode(&self) -> Bytes {
         let kind = match self {
             Command::Initialize { cluster_id, members, initial_stores, replicas, version } => {
@@ -108,9 +65,7 @@ impl Command {
                 let regions = regions.iter().map(Into::into).collect();
                 Kind::SaveRegions(wire::SaveRegions { regions })
             }
-            Command::RaiseSafePoint(safe_point) => {
-                Kind::RaiseSafePoint(wire::RaiseSafePoint { safe_point: *safe_point })
-            }
+            Command::RaiseSafePoint(_) => unreachable!("only old logs contain RaiseSafePoint"),
             Command::ChangeSafePoints(change) => {
                 wire::command::Kind::ChangeSafePoints(change.into())
             }
@@ -151,7 +106,7 @@ impl Command {
                 Kind::ChangeMembers(wire::ChangeMembers { version, members })
             }
         };
-        let command = wire::Command { version: self.min_cluster_version(), kind: Some(kind) };
+        let command = wire::Command { version: self.stamp(), kind: Some(kind) };
         command.encode_length_delimited_to_vec().into()
     }
 

@@ -1,10 +1,9 @@
 //! Members of the placement group, their join requests, and the reasons for refusing a join.
 
 use quorate_consensus::members;
-use quorate_proto::version::Feature;
 use quorate_proto::wire::metapb::PeerRole;
 use quorate_proto::wire::placement_state as wire;
-use quorate_proto::{NodeId, PeerId, Role, reason};
+use quorate_proto::{NodeId, PeerId, Role};
 use thiserror::Error;
 
 use super::BadCommand;
@@ -107,11 +106,6 @@ pub enum MemberRefusal {
     )]
     WrongCluster { theirs: u64, ours: u64 },
     #[error(
-        "{}",
-        reason::version_too_low("placement membership changes need", Feature::MemberChanges)
-    )]
-    OldVersion,
-    #[error(
         "{address} is the address of placement-{}, which is alive: give the new member another \
          address, or stop placement-{} first", member.0, member.0
     )]
@@ -126,12 +120,6 @@ pub enum MemberRefusal {
          elsewhere; start it with an empty data directory and join", .0.0
     )]
     Unknown(NodeId),
-    #[error(
-        "placement-{} is a member at {address}: start it with that address; {}",
-        member.0,
-        reason::version_too_low("changing a member's address needs", Feature::AddressChanges)
-    )]
-    Moved { member: NodeId, address: String },
     #[error(
         "placement-{} is or was recently running at {address}: it can change address once it stops \
          responding there; never run two processes from copies of one data directory", member.0

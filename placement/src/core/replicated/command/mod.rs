@@ -1,7 +1,8 @@
 //! The commands in placement's Raft log, their results, and their encoding.
 //!
-//! Each command carries the cluster version that introduced its format. A member can therefore
-//! distinguish a command from a newer version (the member must be upgraded) from corruption.
+//! Each command is stamped with the cluster version that a member must know to apply it: the floor,
+//! or a newer one that the command needs. A member can therefore distinguish a command from a newer
+//! version (the member must be upgraded) from corruption. Entries of old logs have lower stamps.
 
 use std::collections::BTreeMap;
 
@@ -103,7 +104,7 @@ pub enum Command {
     BeginEra(BeginEra),
     /// Persists region routes for the next leader.
     SaveRegions(Vec<SavedRegion>),
-    /// Raises the GC safe point, below which old versions may be collected.
+    /// Raises the GC safe point. Occurs only in logs that were written below cluster version 7.
     RaiseSafePoint(u64),
     /// Raises the safe points as far as service safe points allow, or changes a service safe point.
     ChangeSafePoints(SafePointChange),
@@ -209,8 +210,6 @@ pub enum CommandOutcome {
         /// The new upper bound.
         ceiling_ms: u64,
     },
-    /// The current GC safe point.
-    SafePoint(u64),
     /// The safe points before and after the command.
     SafePoints {
         /// The previous safe points.

@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use quorate_proto::version::Feature;
 use quorate_proto::wire::placement_state::goal::{self, Kind};
 use quorate_proto::wire::placement_state::{self as wire, LifecycleState as Stage};
 use quorate_proto::{Epoch, KeyRange, NodeId, PeerId, RegionId, StoreId, Term, old_encodings};
@@ -117,16 +116,6 @@ pub(crate) fn slow_stores_from_wire(wire: wire::SlowStores) -> SlowStores {
         (StoreId(wire.store_id), SlowStore { cause, relapses: wire.relapses })
     };
     wire.stores.into_iter().map(entry).collect()
-}
-
-impl Operator {
-    /// Returns the cluster version that introduced this kind of operator.
-    pub(crate) fn min_cluster_version(&self) -> u32 {
-        match self.goal.merge_target() {
-            Some(_) => Feature::Merges.since(),
-            None => Feature::Plans.since(),
-        }
-    }
 }
 
 impl From<&Operator> for wire::Operator {

@@ -69,8 +69,6 @@ pub const LEVELS: &str = "placement.levels";
 pub const ON: &str = "on";
 /// The setting for how long old MVCC versions are kept.
 pub const RETENTION: &str = "gc.retention_ms";
-/// The setting for how often each region gets a consistency check.
-pub const CHECK_INTERVAL: &str = "consistency.interval_ms";
 /// The setting for the minimum load of a region that is split by load.
 pub const SPLIT_LOAD: &str = "hot.split_load";
 /// The setting for how long a store must be overloaded before its regions are moved or split.

@@ -294,7 +294,7 @@ cluster_settings! {
          transaction or historical read, unless a client advances the safe point earlier",
     );
     fn consistency_interval_ms: Number = setting(
-        super::CHECK_INTERVAL,
+        "consistency.interval_ms",
         "86400000",
         SettingKind::Number(0, 365 * DAY),
         "milliseconds between two consistency checks of each region and of placement; 0: only on \

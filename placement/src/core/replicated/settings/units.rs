@@ -1,8 +1,7 @@
 //! Durations and sizes in settings: `2h`, `1h30m`, `10MiB`, `1.5 GiB`.
 //!
 //! The suffix of a setting's name gives the unit of a number written without one. Values are
-//! converted on input: only plain numbers are stored or replicated, so older binaries can read
-//! them.
+//! converted on input: only plain numbers are stored or replicated.
 
 /// The unit of a numeric setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,14 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use quorate_engine::WriteBatch;
 use quorate_proto::access::{AccessRole, AccessRules, Permissions, Principal, RoleGrant};
-use quorate_proto::version::Feature;
 use quorate_proto::wire::access::{Password, RoleBinding, RoleBindings, RoleChange};
 use quorate_proto::wire::placement::{KeyspaceChange, Quota, SavedConfiguration, SavedSetting};
-use quorate_proto::{StoreId, quota, reason};
+use quorate_proto::{StoreId, quota};
 
 use super::ClusterState;
 use super::quotas::MAX_QUOTAS;
-use crate::core::cluster::rule::{BadRules, Rule, RuleScope};
+use crate::core::cluster::rule::{BadRules, RuleScope};
 use crate::core::replicated::command::CommandOutcome;
 use crate::core::replicated::settings::{
     self, BadSetting, CLUSTER_VERSION_NAME, PAUSED, REPLICAS, RESOLUTION, RULES,
@@ -81,7 +80,6 @@ impl ClusterState {
             after.roles = after.restored_roles(&saved.grants, caller)?.into();
         }
         for password in saved.passwords.iter().filter(|it| !it.hash.is_empty()) {
-            after.require(Feature::Passwords, "passwords need")?;
             after.check_password(password)?;
         }
         after.check_restored_quotas(&saved.quotas)?;
@@ -97,7 +95,7 @@ impl ClusterState {
     /// [resolution](crate::core::cluster::rule::resolve) that the rules had.
     ///
     /// # Errors
-    /// If a setting is invalid here, or needs a newer cluster version.
+    /// If a setting is invalid here.
     pub fn restored_settings(
         &self,
         saved: &[SavedSetting],
@@ -108,16 +106,9 @@ impl ClusterState {
         // Small clusters are founded with one replica. Their backups must not take the redundancy
         // from a larger cluster.
         values.retain(|name, value| name != REPLICAS || value != "1");
-        let resolution = values.remove(RESOLUTION);
-        let rules = values.get(RULES).map(|text| Rule::parse_all(text)).transpose()?;
+        let resolution = values.remove(RESOLUTION).filter(|_| values.contains_key(RULES));
         let mut changes = Vec::from_iter(values);
-        if let Some(rules) = rules {
-            if resolution.is_some() || rules.iter().any(|rule| rule.scope.has_keyword()) {
-                self.require(Feature::RuleScopes, "these placement rules need")
-                    .map_err(BadSetting::Conflict)?;
-            }
-            changes.extend(resolution.map(|words| (RESOLUTION.to_owned(), words)));
-        }
+        changes.extend(resolution.map(|words| (RESOLUTION.to_owned(), words)));
         self.check_settings(&changes)?;
         Ok(changes)
     }
@@ -127,17 +118,12 @@ impl ClusterState {
         self.bootstrap_stores().map(|id| (id, self.stores[&id].labels.clone())).collect()
     }
 
-    fn require(&self, feature: Feature, subject: &str) -> Result<(), String> {
-        if self.allows(feature) { Ok(()) } else { Err(reason::version_too_low(subject, feature)) }
-    }
-
     /// Returns the access rules that consist of exactly the saved grants.
     fn restored_roles(
         &self,
         saved: &[RoleBinding],
         caller: &Principal,
     ) -> Result<AccessRules, String> {
-        self.require(Feature::RolesAndRestore, "roles need")?;
         let parse = |bindings: &[RoleBinding]| -> Result<BTreeSet<RoleGrant>, String> {
             bindings.iter().cloned().map(RoleGrant::try_from).collect()
         };
@@ -164,10 +150,6 @@ impl ClusterState {
     fn check_restored_quotas(&self, saved: &[Quota]) -> Result<(), String> {
         let mut count = self.quotas.quotas.len();
         for saved in saved {
-            if saved.limits_live_data {
-                self.require(Feature::LiveQuotas, "quotas on live data need")?;
-            }
-            self.require(Feature::Quotas, "quotas need")?;
             let keys = quota::keys(saved);
             self.check_quota(&keys)?;
             count += usize::from(self.quota(&keys).is_none());

@@ -3,7 +3,6 @@
 
 use quorate_engine::WriteBatch;
 use quorate_proto::history::{MAX_ERAS, TAGS, TimestampEra, TimestampHistory};
-use quorate_proto::version::Feature;
 use quorate_proto::wire::placement_state::BeginEra;
 
 use super::ClusterState;
@@ -11,11 +10,6 @@ use crate::core::replicated::command::CommandOutcome;
 use crate::core::replicated::record::StoredRecord;
 
 impl ClusterState {
-    /// Returns whether the cluster version records eras.
-    pub fn has_eras(&self) -> bool {
-        self.allows(Feature::Eras)
-    }
-
     /// Returns the tag of the current era.
     pub fn era_tag(&self) -> Option<u32> {
         self.history.tag()

@@ -71,7 +71,7 @@ impl ClusterState {
             .map(|store| store.id)
             .collect();
         // Only a new store can be the previous one, restarted with an empty disk.
-        let has_moved = known.is_some() && self.allows_any_move();
+        let has_moved = known.is_some() && self.marks_moved_stores();
         for other in displaced {
             let displace =
                 |it: &mut StoreInfo| (it.address, it.has_moved) = (String::new(), has_moved);

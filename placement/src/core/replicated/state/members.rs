@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 
 use quorate_consensus::members::{self, check_members};
 use quorate_engine::WriteBatch;
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::{NodeId, Role};
 
 use super::ClusterState;
@@ -29,7 +28,9 @@ impl ClusterState {
         &self,
         joining: &MemberJoinRequest,
     ) -> Result<Option<NodeId>, MemberRefusal> {
-        let cluster = self.cluster.ok_or(MemberRefusal::NotInitialized)?;
+        if self.cluster.is_none() {
+            return Err(MemberRefusal::NotInitialized);
+        }
         self.check_cluster_id(joining.cluster_id)?;
         if joining.data_id == 0 && joining.id.is_none() {
             return Err(MemberRefusal::Incomplete("a data id that identifies its data directory"));
@@ -46,35 +47,17 @@ impl ClusterState {
         }
         match (joining.id, known) {
             (Some(id), Some(candidate)) if candidate.data_id != joining.data_id => {
-                return Err(MemberRefusal::Unknown(id));
+                Err(MemberRefusal::Unknown(id))
             }
-            (Some(id), None) => {
-                return match self.members.contains_key(&id) && joining.data_id == 0 {
-                    true => Ok(self.readdressed_member(joining).is_none().then_some(id)),
-                    false => Err(MemberRefusal::Unknown(id)),
-                };
+            (Some(_) | None, Some(candidate)) => {
+                Ok((candidate.address == joining.address).then_some(candidate.id))
             }
-            (Some(_) | None, Some(_)) | (None, None) => {}
-        }
-        if !allows(cluster.version, Feature::MemberChanges) {
-            return Err(MemberRefusal::OldVersion);
-        }
-        let Some(candidate) = known else {
-            return match self.pending_candidates().count() < MAX_PENDING_MEMBERS {
-                true => Ok(None),
-                false => Err(MemberRefusal::TooMany),
-            };
-        };
-        if candidate.address == joining.address {
-            return Ok(Some(candidate.id));
-        }
-        match self.members.get(&candidate.id) {
-            Some(PlacementMember { id, address, .. })
-                if !allows(cluster.version, Feature::AddressChanges) =>
-            {
-                Err(MemberRefusal::Moved { member: *id, address: address.clone() })
+            (Some(id), None) if self.members.contains_key(&id) && joining.data_id == 0 => {
+                Ok(self.readdressed_member(joining).is_none().then_some(id))
             }
-            Some(_) | None => Ok(None),
+            (Some(id), None) => Err(MemberRefusal::Unknown(id)),
+            (None, None) if self.pending_candidates().count() < MAX_PENDING_MEMBERS => Ok(None),
+            (None, None) => Err(MemberRefusal::TooMany),
         }
     }
 
@@ -91,18 +74,13 @@ impl ClusterState {
         }
     }
 
-    /// Returns whether the cluster version allows [`Feature::AnyMove`].
-    pub fn allows_any_move(&self) -> bool {
-        self.allows(Feature::AnyMove)
-    }
-
     /// Returns the member whose address this request would change: it has the same data directory
     /// id, and is known at another address.
     pub fn readdressed_member(&self, joining: &MemberJoinRequest) -> Option<&PlacementMember> {
         let is_same_process =
             |known: &&MemberCandidate| known.data_id == joining.data_id && !known.is_removed;
         let id = match joining.initial_member() {
-            Some(id) => self.allows_any_move().then_some(id)?,
+            Some(id) => id,
             None => self.candidates.values().find(is_same_process)?.id,
         };
         self.members.get(&id).filter(|member| member.address != joining.address)

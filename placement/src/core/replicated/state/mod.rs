@@ -3,6 +3,7 @@
 //! Invariants:
 //! * The same commands in the same order yield the same state and records on every member. Nothing
 //!   here depends on a clock, on randomness, or on what only the leader knows.
+//! * That also holds between releases, and for the entries of every earlier release (`replay.rs`).
 //! * An id is never allocated twice. The TSO's upper bound and the GC safe point never decrease.
 //! * The first regions are created exactly once.
 //!
@@ -47,6 +48,7 @@ mod passwords;
 mod plans;
 pub mod quotas;
 pub mod receipts;
+mod replay;
 mod roles;
 mod rules;
 mod safe_points;
@@ -227,6 +229,9 @@ impl ClusterState {
             Command::PauseScheduler(pause) => return self.apply(self.pause_as_setting(&pause)),
             Command::ApplyOnce(receipt, command) => {
                 self.apply_once(receipt, command.map(|command| *command), &mut batch)
+            }
+            Command::JoinMember(request) if self.refuses_move(&request) => {
+                CommandOutcome::Refused("a member cannot change its address".to_owned())
             }
             Command::JoinMember(request) => match self.join_group(request, &mut batch) {
                 Ok(id) => {

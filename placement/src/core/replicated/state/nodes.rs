@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 
 use quorate_engine::WriteBatch;
-use quorate_proto::version::Feature;
 use quorate_proto::wire::placement_state::{OfferSeat, RegisterNode};
 use quorate_proto::{NodeId, StoreId};
 
@@ -16,11 +15,6 @@ use crate::core::replicated::command::{CommandOutcome, PlacementMember};
 use crate::core::replicated::record::StoredRecord;
 
 impl ClusterState {
-    /// Returns whether the cluster version supports nodes.
-    pub fn supports_nodes(&self) -> bool {
-        self.allows(Feature::Nodes)
-    }
-
     /// Returns all nodes, including removed ones.
     pub fn nodes(&self) -> &BTreeMap<StoreId, NodeInfo> {
         &self.nodes

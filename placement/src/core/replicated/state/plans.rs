@@ -2,24 +2,17 @@
 //! joining and leaving members, to the list of slow stores, and to the event log.
 
 use quorate_engine::WriteBatch;
-use quorate_proto::version::{Feature, allows};
+use quorate_proto::PeerId;
 use quorate_proto::wire::placement_state::PauseScheduler;
-use quorate_proto::{PeerId, reason};
 
 use super::ClusterState;
 use crate::core::replicated::command::{CLUSTER_VERSION, Command, Plan};
 use crate::core::replicated::record::{self, StoredRecord};
 use crate::core::replicated::settings::{
-    BadSetting, CLUSTER_VERSION_NAME, IF_RULES, PAUSED, REPLICAS, SPLIT_AFTER, SPLIT_LOAD,
+    BadSetting, CLUSTER_VERSION_NAME, IF_RULES, PAUSED, REPLICAS,
 };
 
 impl ClusterState {
-    /// Returns whether the cluster version is new enough to replicate operator outcomes and
-    /// `MemberRecord::was_ready_ms`.
-    pub fn supports_outcomes(&self) -> bool {
-        self.allows(Feature::OperatorOutcomes)
-    }
-
     pub(super) fn save_plan(&mut self, plan: Plan, batch: &mut WriteBatch) {
         let Plan { operators, ended, lifecycles, events, outcomes, slow_stores, receipts } = plan;
         for receipt in receipts {
@@ -79,7 +72,7 @@ impl ClusterState {
     }
 
     /// Returns the change of settings that pauses or resumes a scheduler in the current state.
-    pub fn pause_as_setting(&self, pause: &PauseScheduler) -> Command {
+    pub(super) fn pause_as_setting(&self, pause: &PauseScheduler) -> Command {
         let mut paused = self.settings.paused_schedulers();
         match pause.paused {
             true => paused.insert(pause.name.clone()),
@@ -88,7 +81,8 @@ impl ClusterState {
         Command::ChangeSettings(vec![(PAUSED.to_owned(), Vec::from_iter(paused).join(","))])
     }
 
-    /// Validates a change of settings against the current state.
+    /// Validates a change of settings against the current state. Every member repeats this when it
+    /// applies the change, so it must accept whatever an earlier release accepted.
     ///
     /// # Errors
     /// The first invalid change.
@@ -100,20 +94,6 @@ impl ClusterState {
             let is_downgrade = value.parse::<u32>().is_ok_and(|value| value < version);
             if name == CLUSTER_VERSION_NAME && is_downgrade {
                 return Err(BadSetting::VersionDowngrade { now: version });
-            }
-            // An older member would reject the unknown name, and its state would then differ.
-            let feature = match name.as_str() {
-                crate::core::replicated::settings::CHECK_INTERVAL => Feature::ConsistencyChecks,
-                SPLIT_LOAD | SPLIT_AFTER => Feature::LoadSplits,
-                crate::core::replicated::settings::MANUAL_HOLD => Feature::LeaderEviction,
-                name if name.starts_with("slow_store.") => Feature::SlowStores,
-                _ => continue,
-            };
-            if !allows(version, feature) {
-                return Err(BadSetting::Conflict(format!(
-                    "{name} {}",
-                    reason::needs_version(feature)
-                )));
             }
         }
         Ok(())
@@ -135,7 +115,6 @@ impl ClusterState {
             _ => changes,
         };
         self.check_settings(changes)?;
-        let former_version = self.cluster.map_or(0, |cluster| cluster.version);
         let mut others = Vec::new();
         for (name, value) in changes {
             match (name.as_str(), value.parse::<u32>(), &mut self.cluster) {
@@ -147,7 +126,6 @@ impl ClusterState {
         if let Some(cluster) = self.cluster {
             StoredRecord::Cluster(cluster).put(batch);
         }
-        self.convert_quotas(former_version, batch);
         if !others.is_empty() {
             self.settings.change(&others);
             StoredRecord::Settings(self.settings.clone()).put(batch);

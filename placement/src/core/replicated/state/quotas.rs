@@ -6,7 +6,6 @@ use bytes::Bytes;
 use quorate_engine::WriteBatch;
 use quorate_proto::keys::{ETCD_PREFIX, Scope};
 use quorate_proto::quota;
-use quorate_proto::version::Feature;
 use quorate_proto::wire::placement::keyspace_entry::State;
 use quorate_proto::wire::placement::{Quota, QuotaKeys, QuotaList, QuotaUpdate};
 
@@ -43,20 +42,6 @@ impl ClusterState {
         let old = old.filter(|it| self.check_quota(&quota::keys(it)).is_ok());
         let put = Vec::from_iter(old.map(|it| Quota { limits_live_data: true, ..it.clone() }));
         (!put.is_empty()).then(|| QuotaUpdate { put, ..QuotaUpdate::default() })
-    }
-
-    /// Converts the quotas if the cluster has just been raised from `former_version`, at which they
-    /// had to count old versions. Members of 0.1.8 may apply a raise to version 19, and would not
-    /// convert them, so the leader follows that raise with the update instead.
-    pub(super) fn convert_quotas(&mut self, former_version: u32, batch: &mut WriteBatch) {
-        let version = self.cluster.map_or(0, |cluster| cluster.version);
-        let since = Feature::LiveQuotas.since();
-        if former_version < since
-            && version > since
-            && let Some(update) = self.quota_conversion()
-        {
-            self.update_quotas(update, batch);
-        }
     }
 
     /// Checks that these keys may have a quota.

@@ -9,7 +9,6 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use quorate_engine::WriteBatch;
 use quorate_proto::change_id::ChangeId;
-use quorate_proto::version::Feature;
 use quorate_proto::wire::placement_state::ChangeReceipt;
 use quorate_proto::wire::placement_state::change_receipt::Decision;
 
@@ -68,11 +67,6 @@ impl Receipts {
 }
 
 impl ClusterState {
-    /// Returns whether the cluster version is new enough for receipts.
-    pub fn supports_receipts(&self) -> bool {
-        self.allows(Feature::Receipts)
-    }
-
     /// Returns the receipts of recent administrative changes.
     pub fn receipts(&self) -> &Receipts {
         &self.receipts

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use quorate_engine::WriteBatch;
 use quorate_proto::access::AccessRules;
 use quorate_proto::keyspace;
-use quorate_proto::version::Feature;
 use quorate_proto::wire::access::RoleChange;
 use quorate_proto::wire::placement::keyspace_entry::State;
 
@@ -23,7 +22,7 @@ impl ClusterState {
     pub(crate) fn roles_after(&self, change: &RoleChange) -> Result<AccessRules, String> {
         let ids = change.grant.iter().filter_map(|grant| keyspace::id_of(&grant.prefix));
         let mut keyspaces = ids.filter_map(|id| self.keyspaces.get(id));
-        if self.allows(Feature::RemovedKeyspaceCheck)
+        if !self.accepts_grants_in_removed_keyspaces()
             && let Some(removed) = keyspaces.find(|it| it.state() != State::Enabled)
         {
             return Err(format!("the keyspace {} is removed or being removed", removed.name));

@@ -1,8 +1,5 @@
 //! Prepares changes of the placement rules, so that every member applies them alike.
 
-use quorate_proto::reason;
-use quorate_proto::version::{Feature, allows};
-
 use super::ClusterState;
 use crate::core::cluster::rule::{Rule, RuleFinding, RuleHazard, RuleSet};
 use crate::core::replicated::command::CLUSTER_VERSION;
@@ -28,7 +25,8 @@ impl ClusterState {
     }
 
     /// Checks that the rules will hold for the keys that they name after a valid, resolved change.
-    /// Only the leader checks this, because older members apply such changes.
+    /// Only the leader checks this, because old logs contain such changes, and members of 0.1.8
+    /// apply them.
     ///
     /// # Errors
     /// If the change adds a [`RuleHazard`], or raises the cluster version while a rule misses keys.
@@ -50,29 +48,17 @@ impl ClusterState {
             let text = &found.warning.text;
             if found.hazard == Some(RuleHazard::Weakens) {
                 format!("{RULES}: {text}")
-            } else if allows(new_version, Feature::RuleScopes) {
+            } else {
                 let can_correct = before.warnings().iter().any(|it| !it.moves.is_empty());
                 format!("{RULES}: a rule would miss keys; {}: {text}", remedy(&found, can_correct))
-            } else {
-                let needs = reason::version_too_low(
-                    "a new rule with this range needs",
-                    Feature::RuleScopes,
-                );
-                format!("{RULES}: {needs}; otherwise {text}")
             }
         } else {
             let mut findings = after.findings().into_iter();
             let missing = findings.find(|it| is_raise && it.hazard == Some(RuleHazard::Misses));
             let Some(found) = missing else { return Ok(()) };
-            let needed = Feature::RuleScopes.since();
-            let first = if version < needed {
-                format!("first run `quorate settings set cluster_version={needed}`, and then ")
-            } else {
-                String::new()
-            };
             format!(
                 "cannot raise cluster_version to {new_version} while a placement rule misses keys; \
-                 {first}{}: {}",
+                 {}: {}",
                 remedy(&found, true),
                 found.warning.text
             )
@@ -84,20 +70,12 @@ impl ClusterState {
     /// sets them. The change must list each setting only once.
     ///
     /// # Errors
-    /// If the rules are invalid, or need a newer cluster version.
+    /// If the rules are invalid.
     pub fn resolve_rules(&self, changes: &mut Vec<(String, String)>) -> Result<(), BadSetting> {
-        let value = |name: &str| changes.iter().find(|it| it.0 == name).map(|it| &it.1);
-        let Some(text) = value(RULES) else { return Ok(()) };
+        let Some((_, text)) = changes.iter().find(|(name, _)| name == RULES) else { return Ok(()) };
         let rules = Rule::parse_all(text)?;
-        let version = value(CLUSTER_VERSION_NAME).and_then(|it| it.parse().ok());
-        let version = version.or(self.cluster.map(|it| it.version)).unwrap_or(CLUSTER_VERSION);
-        if allows(version, Feature::RuleScopes) {
-            let resolution = self.rules()?.replaced_by(rules, &self.keyspaces)?.resolution();
-            changes.push((RESOLUTION.to_owned(), resolution));
-        } else if rules.iter().any(|rule| rule.scope.has_keyword()) {
-            let message = reason::version_too_low("rules with `for` need", Feature::RuleScopes);
-            return Err(BadSetting::Conflict(message));
-        }
+        let resolution = self.rules()?.replaced_by(rules, &self.keyspaces)?.resolution();
+        changes.push((RESOLUTION.to_owned(), resolution));
         Ok(())
     }
 }

@@ -2,7 +2,6 @@
 
 use quorate_engine::WriteBatch;
 use quorate_proto::Tso;
-use quorate_proto::version::Feature;
 
 use super::ClusterState;
 use crate::core::cluster::safe_points::{SafePointChange, SafePoints, ServiceSafePoints};
@@ -18,17 +17,6 @@ impl ClusterState {
     /// Returns the service safe points.
     pub fn service_safe_points(&self) -> &ServiceSafePoints {
         &self.service_safe_points
-    }
-    /// Returns whether the cluster version has transaction and service safe points.
-    pub fn has_safe_points(&self) -> bool {
-        self.allows(Feature::SafePoints)
-    }
-
-    /// Raises the GC safe point as older cluster versions do, ignoring service safe points.
-    pub(super) fn raise_safe_point(&mut self, to: u64, batch: &mut WriteBatch) -> CommandOutcome {
-        self.counters.safe_point = self.counters.safe_point.max(to);
-        StoredRecord::Counters(self.counters).put(batch);
-        CommandOutcome::SafePoint(self.counters.safe_point)
     }
 
     pub(super) fn change_safe_points(

@@ -5,8 +5,8 @@
 //! `leader_choices`, `history`, `member/ID`, `candidate/ID`, `store/ID`, `region/ID`,
 //! `operator/ID`, `ended/NUMBER`, `lifecycle/REGION`, `keyspace/ID`, `node/STORE`, `receipt/NUMBER`,
 //! `disputed_keys`, `passwords`, `quotas` and `event/NUMBER`, with big-endian ids. A Raft snapshot of
-//! the group carries the whole column family. Like a command, each record carries the cluster
-//! version that introduced its format.
+//! the group carries the whole column family. Each record is stamped with the cluster version that
+//! introduced its format.
 
 use std::ops::ControlFlow;
 
@@ -15,12 +15,11 @@ use prost::Message;
 use quorate_engine::{Cf, Direction, EngineError, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
 use quorate_proto::history::TimestampHistory;
-use quorate_proto::version::{Feature, allows};
 use quorate_proto::wire::access::PasswordList;
 use quorate_proto::wire::placement::{KeyspaceEntry, QuotaList};
 use quorate_proto::wire::placement_state as wire;
 use quorate_proto::wire::placement_state::record::Kind;
-use quorate_proto::{NodeId, Region, RegionId, Role, StoreId, Tso};
+use quorate_proto::{NodeId, Region, RegionId, StoreId, Tso};
 
 use super::command::{
     BadCommand, CLUSTER_VERSION, MemberCandidate, PlacementMember, labels_from_wire,
@@ -37,6 +36,8 @@ use crate::core::cluster::slow_stores::SlowStores;
 use crate::core::cluster::stores::StoreInfo;
 use crate::core::cluster::tree::SavedRegion;
 
+mod stamp;
+
 /// One record of the replicated state.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum StoredRecord {
@@ -51,8 +52,7 @@ pub(crate) enum StoredRecord {
     Store(StoreInfo),
     Node(NodeInfo),
     Region(SavedRegion),
-    /// The last known state of a region that no longer exists. An older release reads it as a stale
-    /// route and drops it.
+    /// The last known state of a region that no longer exists.
     FormerRegion(SavedRegion),
     Operator(Operator),
     EndedOperator(u64, EndedOperator),
@@ -99,55 +99,6 @@ impl StoredRecord {
             StoredRecord::SlowStores(_) => Bytes::from_static(b"slow_stores"),
             StoredRecord::LeaderChoices(_) => Bytes::from_static(b"leader_choices"),
             StoredRecord::SafePoints(..) => Bytes::from_static(b"safe_points"),
-        }
-    }
-
-    /// Returns the cluster version that introduced this record's format.
-    fn min_cluster_version(&self) -> u32 {
-        match self {
-            // The cluster record carries the current cluster version, so that an older binary
-            // refuses to open the data directory.
-            StoredRecord::Cluster(cluster) if allows(cluster.version, Feature::RolesAndRestore) => {
-                cluster.version
-            }
-            StoredRecord::Cluster(_)
-            | StoredRecord::InitialRegions(_)
-            | StoredRecord::Region(_)
-            | StoredRecord::FormerRegion(_) => 1,
-            StoredRecord::DisputedKeys(_) => Feature::DisputedKeys.since(),
-            StoredRecord::Counters(counters) if counters.min_epoch_version > 0 => {
-                Feature::RecordedCopies.since()
-            }
-            StoredRecord::Counters(counters) => match counters.members_version {
-                0 => 1,
-                _ => Feature::MemberChanges.since(),
-            },
-            StoredRecord::Member(member) => match member.role {
-                Role::Voter => 1,
-                Role::Learner | Role::IncomingVoter | Role::DemotingVoter => {
-                    Feature::MemberChanges.since()
-                }
-            },
-            StoredRecord::Candidate(_) => Feature::MemberChanges.since(),
-            StoredRecord::History(_) => Feature::Eras.since(),
-            StoredRecord::Node(_) => Feature::Nodes.since(),
-            StoredRecord::Store(store) => {
-                scheduling_fields::store_state_min_version(store.persisted_state)
-            }
-            StoredRecord::Operator(operator) => operator.min_cluster_version(),
-            StoredRecord::Roles(_) => Feature::RolesAndRestore.since(),
-            StoredRecord::Passwords(_) => Feature::Passwords.since(),
-            StoredRecord::Quotas(_) => Feature::Quotas.since(),
-            StoredRecord::Keyspace(_) => Feature::Keyspaces.since(),
-            StoredRecord::SlowStores(stores) => scheduling_fields::slow_stores_min_version(stores),
-            StoredRecord::LeaderChoices(_) => Feature::LeaderEviction.since(),
-            StoredRecord::EndedOperator(..) => Feature::OperatorOutcomes.since(),
-            StoredRecord::Receipt(_) => Feature::Receipts.since(),
-            StoredRecord::Lifecycle(_, records) => {
-                scheduling_fields::lifecycle_min_version(records)
-            }
-            StoredRecord::Event(_) | StoredRecord::Settings(_) => Feature::Plans.since(),
-            StoredRecord::SafePoints(..) => Feature::SafePoints.since(),
         }
     }
 
@@ -203,7 +154,7 @@ impl StoredRecord {
                 wire::record::Kind::SafePoints(safe_points::record_to_wire(*txn, services))
             }
         };
-        let record = wire::Record { version: self.min_cluster_version(), kind: Some(kind) };
+        let record = wire::Record { version: self.stamp(), kind: Some(kind) };
         batch.put(Cf::Data, self.key(), record.encode_to_vec());
     }
 
