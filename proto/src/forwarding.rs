@@ -9,6 +9,3 @@ pub const FORWARDED: &str = "quorate-forwarded";
 /// Request metadata that the server copies to its response, so that a health check tests large
 /// packets in both directions.
 pub const PADDING: &str = "quorate-padding";
-/// The first cluster version in which every service authorizes the original caller. An older
-/// server would serve a relayed call with the relay's permissions.
-pub const FORWARD_TO_SINCE: u32 = 13;

@@ -14,8 +14,6 @@ use std::ops::Range;
 use crate::Tso;
 pub use crate::wire::placement::{TimestampEra, TimestampHistory};
 
-/// The cluster version from which placement records eras and tags timestamps.
-pub const HISTORY_SINCE: u32 = 13;
 /// The first logical value for timestamps that do not fit into their era's [`tagged_range`].
 pub const OVERFLOW_START: u64 = TAGGED.end + MARGIN;
 /// The number of distinct tags.

@@ -1,62 +1,13 @@
-//! Size limits and cluster versions that all processes of a cluster share.
+//! Size limits that all processes of a cluster share.
 //!
 //! The limits depend on each other. A Raft command must hold the largest key and value with their
 //! framing ([`MAX_ENTRY_BYTES`]), a message between stores must hold that command along with others
 //! ([`MAX_FRAME_BYTES`]), and a response must hold the largest value ([`MAX_READ_BYTES`]).
-//!
-//! The `*_SINCE` constants repeat a part of the servers' table of features,
-//! `quorate_wire::version`, which checks them at compile time. New features are added only there.
 
 use thiserror::Error;
 
-/// The newest `cluster_version` (format of commands and records) that this release supports.
-/// Placement enables a version only after every member and store supports it.
-pub const KNOWN_VERSION: u32 = 20;
-/// The first cluster version in which a region can raise its epoch above that of a discarded
-/// history. Older stores would skip the command.
-pub const RAISED_EPOCHS_SINCE: u32 = 16;
-/// The first cluster version in which a watch log keeps the changes of quiet keys beyond its size
-/// limit. Older stores would drop them, so replicas would diverge.
-pub const THINNED_HISTORY_SINCE: u32 = 16;
-/// The first cluster version with aligned commit timestamps, and with commit timestamps in reads.
-/// Older stores would ignore both options.
-pub const ALIGNED_COMMITS_SINCE: u32 = 15;
-/// The first cluster version in which a region records changes only for watched keys. Older stores
-/// would also record the keys between watched ranges, so replicas would assign different revisions.
-pub const SPARSE_FEEDS_SINCE: u32 = 10;
-/// The first cluster version with consistency checks: older processes compute no checksums.
-pub const CONSISTENCY_SINCE: u32 = 11;
-/// The first cluster version with named keyspaces: older placement members cannot apply their
-/// commands.
-pub const KEYSPACES_SINCE: u32 = 11;
-/// The first cluster version that detects slow stores: older placement members accept no disk
-/// latency reports, and would drop the list of slow stores.
-pub const SLOW_STORES_SINCE: u32 = 11;
-/// The first cluster version with splits by load, which older stores reject.
-pub const LOAD_SPLITS_SINCE: u32 = 11;
-/// The first cluster version with `RawCASRequest.delete`: older stores would write an empty value.
-pub const COMPARE_AND_DELETE_SINCE: u32 = 11;
-/// The cluster version that introduced the change feed of transactional keys.
-pub const CHANGE_FEED_SINCE: u32 = 12;
-/// The first cluster version with timed watches, which report the time of each change: older stores
-/// would not record the times.
-pub const TIMED_WATCH_SINCE: u32 = 12;
-/// The first cluster version in which splits, merges and range deletions do not shorten the history
-/// of other keys. Older stores would trim it differently, so replicas would diverge.
-pub const KEPT_HISTORY_SINCE: u32 = 13;
-/// The first cluster version with access control roles, restore and unsafe recovery. Older stores
-/// would not check permissions, and older placement members would drop the role bindings.
-pub const ROLES_AND_RESTORE_SINCE: u32 = 9;
-/// The first cluster version with compare-and-swap, TTLs, operation ids and watches. Older stores
-/// would apply such commands as plain writes.
-pub const RAW_EXTENSIONS_SINCE: u32 = 8;
 /// Maximum length of the name in an operation id (a write's idempotency key), in bytes.
 pub const MAX_OPERATION_NAME_BYTES: usize = 255;
-/// The first cluster version with transactions and GC safe points. Older stores would mistake
-/// transactional records for raw data.
-pub const TRANSACTIONS_SINCE: u32 = 7;
-/// The first cluster version with the present sizes of keys and values.
-pub const LARGE_SINCE: u32 = 6;
 /// Maximum key size in bytes, the same as in `TiKV`.
 pub const MAX_KEY_BYTES: usize = 8 * 1024;
 /// Maximum value size in bytes, which is `TiKV`'s default limit for a log entry.

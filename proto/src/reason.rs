@@ -10,11 +10,9 @@
 mod tests;
 
 use crate::access::AccessDenial;
-use crate::limits::KNOWN_VERSION;
-use crate::{RegionId, StoreId, Tso, key};
-
-use crate::version::{FLOOR_RELEASE, FLOOR_VERSION, Feature};
+use crate::version::{FLOOR_RELEASE, FLOOR_VERSION};
 use crate::wire::placement::Quota;
+use crate::{RegionId, StoreId, Tso, key};
 use crate::{phrase, quota};
 
 /// A cause that a reason reports.
@@ -39,7 +37,7 @@ pub enum Cause {
     DiskFull,
     /// See [`quota_exceeded`].
     QuotaExceeded,
-    /// See [`version_too_low`].
+    /// See [`cluster_below_floor`].
     VersionTooLow,
 }
 
@@ -55,14 +53,14 @@ const CHECK_COMMAND: &str = "`quorate region check ";
 const MAJORITY_OF: &str = "found that a majority of the replicas of ";
 const DISK_FULL: &str = "disk full";
 const QUOTA_EXCEEDED: &str = "quota exceeded: ";
-const NEWER_VERSION: &str = "a newer cluster version";
 const RAISE_VERSION: &str = "`quorate settings set cluster_version=";
+/// How 0.1.8 refuses a feature without naming the command that raises the version.
 const NEEDS_VERSION: &str = "needs cluster_version ";
 
 /// Returns the cause that a reason reports, if it is one of [`Cause`].
 pub fn classify(reason: &str) -> Option<Cause> {
     let safe_point = || reason.split_once(TOO_OLD)?.1.split(' ').next()?.parse().ok().map(Tso);
-    let mut version_marks = [NEWER_VERSION, RAISE_VERSION, NEEDS_VERSION].into_iter();
+    let mut version_marks = [RAISE_VERSION, NEEDS_VERSION].into_iter();
     // Prefixes come first, because the rest of those reasons may quote a key or a caller's name.
     if AccessDenial::is_denial_message(reason) {
         Some(Cause::PermissionDenied)
@@ -139,12 +137,6 @@ pub fn quota_exceeded(exceeded: &Quota) -> String {
     )
 }
 
-/// Refuses a request that the cluster version does not allow. `what_needs` is a subject with its
-/// verb, such as `transactions need`.
-pub fn version_too_low(what_needs: &str, feature: Feature) -> String {
-    format!("{what_needs} {NEWER_VERSION}: upgrade all processes, then run {}", raise_to(feature))
-}
-
 /// Refuses the data requests of a client whose cluster serves below [`FLOOR_VERSION`]. `found`
 /// states the evidence.
 pub fn cluster_below_floor(found: &str) -> String {
@@ -153,26 +145,6 @@ pub fn cluster_below_floor(found: &str) -> String {
          {FLOOR_RELEASE} and run {RAISE_VERSION}{FLOOR_VERSION}`, or stop all of them and start \
          them on the client's release"
     )
-}
-
-/// Refuses a command at the cluster version `current`. It advises the newest version, because the
-/// command's later steps may need more than `feature`.
-pub fn command_needs_version(feature: Feature, current: u32) -> String {
-    format!(
-        "this command needs cluster version {}, not {current}: upgrade every process, then \
-         {RAISE_VERSION}{KNOWN_VERSION}`",
-        feature.since()
-    )
-}
-
-/// Returns the command, in backticks, that enables a feature.
-pub fn raise_to(feature: Feature) -> String {
-    format!("{RAISE_VERSION}{}`", feature.since())
-}
-
-/// Returns the short form of [`version_too_low`] that follows the name of a setting or scheduler.
-pub fn needs_version(feature: Feature) -> String {
-    format!("{NEEDS_VERSION}{}", feature.since())
 }
 
 /// Returns the event of a replica whose group has no majority. Unless placement has recorded that,

@@ -50,12 +50,6 @@ fn written_reasons_keep_their_released_text_and_are_recognised() {
             "disk full: no space; free space or add a store",
             Cause::DiskFull,
         ),
-        (
-            version_too_low("checksums need", Feature::HashedChecksums),
-            "checksums need a newer cluster version: upgrade all processes, then run \
-             `quorate settings set cluster_version=20`",
-            Cause::VersionTooLow,
-        ),
     ] {
         assert_eq!(written, released);
         assert_eq!(classify(&written), Some(cause), "{written}");
@@ -73,6 +67,18 @@ fn similar_reasons_have_no_cause() {
         "cannot read a file: permission denied: /data",
     ] {
         assert_eq!(classify(reason), None, "{reason}");
+    }
+}
+
+#[test]
+fn a_low_version_is_recognised_in_the_words_of_both_releases() {
+    for reason in [
+        &cluster_below_floor("the cluster has version 18"),
+        "quotas need a newer cluster version: upgrade all processes, then run `quorate settings \
+         set cluster_version=18`",
+        "hot.split_load needs cluster_version 11",
+    ] {
+        assert_eq!(classify(reason), Some(Cause::VersionTooLow), "{reason}");
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_engine::{Cf, Engine, Reader, RocksEngine, RocksOptions, WriteBatch};
-use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::wire::command::StoreIdent;
 use quorate_proto::wire::placement_state;
 use quorate_test_support::tikv::{

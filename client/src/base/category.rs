@@ -93,7 +93,6 @@ mod tests {
     use std::time::Duration;
 
     use quorate_proto::access::AccessDenial;
-    use quorate_proto::version::Feature;
     use quorate_proto::{RegionId, StoreId, Tso};
 
     use super::*;
@@ -113,7 +112,7 @@ mod tests {
     #[test]
     fn every_cause_has_its_category() {
         let other = || "other".to_owned();
-        let too_low = || reason::version_too_low("checksums need", Feature::HashedChecksums);
+        let too_low = || reason::cluster_below_floor("the cluster has version 18");
         for (error, category) in [
             (timeout(other()), ErrorCategory::Timeout),
             (Error::Unavailable { what: other(), last: other() }, ErrorCategory::Unavailable),

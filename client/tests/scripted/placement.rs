@@ -3,8 +3,8 @@
 use std::pin::Pin;
 
 use futures::{Stream, StreamExt};
-use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::metadata::{CLUSTER_VERSION, KNOWN_MEMBERS};
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::wire::pdpb::pd_server::{Pd, PdServer};
 use quorate_proto::wire::placement::placement_server::{Placement, PlacementServer};
 use quorate_proto::wire::{metapb, pdpb, placement as wire};

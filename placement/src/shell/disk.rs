@@ -18,8 +18,7 @@ use std::sync::Arc;
 use prost::Message;
 use quorate_engine::{Cf, Direction, Engine, EngineError, WriteBatch};
 use quorate_proto::NodeId;
-use quorate_proto::limits::KNOWN_VERSION;
-use quorate_proto::version::FLOOR_VERSION;
+use quorate_proto::version::{FLOOR_VERSION, KNOWN_VERSION};
 use quorate_proto::wire::placement_state as wire;
 
 use crate::core::driver::applied::AppliedStatus;

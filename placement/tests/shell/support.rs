@@ -194,7 +194,7 @@ pub fn join_request(number: u64) -> wire::JoinRequest {
         version: "0.1.0".to_owned(),
         incarnation: 7,
         data_id: 1_000 + number,
-        known_version: quorate_proto::limits::KNOWN_VERSION,
+        known_version: quorate_proto::version::KNOWN_VERSION,
         ..wire::JoinRequest::default()
     }
 }
@@ -376,7 +376,7 @@ fn report<'a>(
         cluster_id: joined.cluster_id,
         store_id: joined.store_id,
         incarnation: 7,
-        known_version: quorate_proto::limits::KNOWN_VERSION,
+        known_version: quorate_proto::version::KNOWN_VERSION,
         regions: regions.map(led).collect(),
         full,
         sequence,

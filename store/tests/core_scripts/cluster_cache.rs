@@ -4,8 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use quorate_engine::{Engine as _, MemoryEngine};
-use quorate_proto::limits::KNOWN_VERSION;
-use quorate_proto::version::FLOOR_VERSION;
+use quorate_proto::version::{FLOOR_VERSION, KNOWN_VERSION};
 use quorate_proto::wire::metapb;
 use quorate_proto::wire::placement::{JoinResponse, Setting, StoreOrders};
 use quorate_proto::wire::recovery::StoreSurvey;

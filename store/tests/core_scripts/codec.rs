@@ -192,7 +192,7 @@ fn newer_data_format_is_refused() {
     let engine = MemoryEngine::new();
     assert_eq!(keys::read_ident(&engine), Ok(None));
     let mut batch = WriteBatch::new();
-    let newer_version = quorate_proto::limits::KNOWN_VERSION + 1;
+    let newer_version = quorate_proto::version::KNOWN_VERSION + 1;
     keys::put_ident(&mut batch, &StoreIdent { format: newer_version, ..StoreIdent::default() });
     engine.write(batch).unwrap();
     let error = keys::read_ident(&engine).unwrap_err();

@@ -6,7 +6,7 @@ use quorate_client::{WatchEvent, only, watch::Cursors};
 use quorate_consensus::time::Instant;
 use quorate_engine::Cf;
 use quorate_proto::KeyRange;
-use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::wire::kvrpcpb::{KvPair, RawBatchPutRequest, RawPutRequest};
 use quorate_proto::wire::raw::{Cursor, WatchRequest, WatchResponse};
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use quorate_engine::Cf;
-use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_test_support::program;
 
 use self::machines::Machines;

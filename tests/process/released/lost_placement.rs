@@ -2,8 +2,7 @@
 
 use std::sync::PoisonError;
 
-use quorate_proto::limits::KNOWN_VERSION;
-use quorate_proto::version::FLOOR_VERSION;
+use quorate_proto::version::{FLOOR_VERSION, KNOWN_VERSION};
 use quorate_test_support::{UpCluster, until};
 
 use super::{OLDEST_PORTS, assert_consistent, assert_numbered_keys, start_process, unpack};

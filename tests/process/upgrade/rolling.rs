@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_test_support::{Cluster, ClusterShape, TestProcess, eventually, program, until};
 use quorate_tests::etcd::{Activity, GrpcLoad, split_or_merge};
 

@@ -1,8 +1,7 @@
 //! A release below the floor upgrades by stopping all processes. If one of its processes meets a
 //! new one, one of them refuses with advice, and no data is harmed.
 
-use quorate_proto::limits::KNOWN_VERSION;
-use quorate_proto::version::{FLOOR_RELEASE, FLOOR_VERSION};
+use quorate_proto::version::{FLOOR_RELEASE, FLOOR_VERSION, KNOWN_VERSION};
 use quorate_test_support::{Cluster, ClusterShape, TestProcess, program, until};
 
 use super::mixed::{MixedCluster, await_log};

@@ -12,8 +12,8 @@ use std::process::Command;
 use bytes::Bytes;
 use quorate_client::{Client, Dialer, ErrorCategory, TlsFiles, TxnError};
 use quorate_etcd::pb::{self, kv_client::KvClient};
-use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::memcomparable::encode;
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_test_support::{
     ClusterPermit, ClusterShape, CommandOutput, TestProcess, eventually, isolated, program,
     run_to_exit, until,

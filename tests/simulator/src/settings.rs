@@ -5,8 +5,7 @@
 
 use bytes::Bytes;
 use quorate_consensus::options::RaftOptions;
-use quorate_proto::limits::KNOWN_VERSION;
-use quorate_proto::version::FLOOR_VERSION;
+use quorate_proto::version::{FLOOR_VERSION, KNOWN_VERSION};
 use quorate_proto::{KeyRange, memcomparable};
 use quorate_store::core::SplitOptions;
 use rand::RngExt;

@@ -17,7 +17,7 @@ use quorate_commands::{cert, runtime};
 use quorate_engine::EngineError;
 use quorate_placement::PlacementConfig;
 use quorate_placement::config::OPEN_FILES;
-use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_server::listen;
 use quorate_server::security::{Security, TlsConfig};
 use quorate_store::StoreConfig;

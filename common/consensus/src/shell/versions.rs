@@ -12,8 +12,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_proto::NodeId;
-use quorate_proto::limits::KNOWN_VERSION;
-use quorate_proto::version::{FLOOR_RELEASE, FLOOR_VERSION};
+use quorate_proto::version::{FLOOR_RELEASE, FLOOR_VERSION, KNOWN_VERSION};
 use quorate_server::build_info;
 use tonic::Status;
 

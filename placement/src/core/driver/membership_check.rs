@@ -287,7 +287,7 @@ impl PlacementDriver {
                 data_id: self.local.data_id,
                 known_address: self.local.known_address.clone(),
                 claimed_addresses: self.local.claimed_addresses.clone(),
-                known_version: quorate_proto::limits::KNOWN_VERSION,
+                known_version: quorate_proto::version::KNOWN_VERSION,
             };
             self.work.last_number += 1;
             self.work.effects.push(DriverEffect::CheckMembership(

@@ -230,7 +230,7 @@ fn join_request(address: &str, known_address: &str, member_id: u64) -> JoinPlace
         data_id: 5,
         known_address: known_address.to_owned(),
         claimed_addresses: Vec::new(),
-        known_version: quorate_proto::limits::KNOWN_VERSION,
+        known_version: quorate_proto::version::KNOWN_VERSION,
     }
 }
 

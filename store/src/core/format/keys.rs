@@ -13,8 +13,9 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use prost::Message;
 use quorate_engine::{Cf, Direction, EngineError, Reader, WriteBatch};
-use quorate_proto::limits::{KNOWN_VERSION, MAX_KEY_BYTES};
+use quorate_proto::limits::MAX_KEY_BYTES;
 use quorate_proto::memcomparable::encoded_len;
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::wire::command::{ApplyState, RegionState, StoreIdent};
 use quorate_proto::{KeyRange, RegionId};
 

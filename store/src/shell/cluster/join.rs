@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_client::PlacementClient;
 use quorate_engine::Engine;
 use quorate_proto::Region;
-use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::wire::metapb::StoreLabel;
 use quorate_proto::wire::placement::{JoinRequest, JoinResponse};
 use quorate_server::security::Security;

@@ -10,7 +10,7 @@ use crate::mutant::Mutant;
 /// The faults of a client that runs one serializable transaction at a time.
 pub(crate) struct ValidationFaults {
     pub(super) mutant: Option<Mutant>,
-    /// Whether readers can push its locks, as they can after a fallback from 1PC on an older store.
+    /// Whether readers can push its locks.
     is_pushable: bool,
     /// The read timestamp of a transaction that is committing. Reads above it are validations.
     committing: Option<u64>,

@@ -260,6 +260,6 @@ fn region_reply(response: pdpb::GetRegionResponse) -> PdReply {
 /// Builds the request with which a process joins placement.
 pub(crate) fn joining_member(data_id: u64) -> wire::JoinPlacementRequest {
     let (address, known_version) =
-        (address(NodeId(0), data_id), quorate_proto::limits::KNOWN_VERSION);
+        (address(NodeId(0), data_id), quorate_proto::version::KNOWN_VERSION);
     wire::JoinPlacementRequest { address, data_id, known_version, ..Default::default() }
 }

@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_engine::{Cf, Direction, MemoryEngine, Reader};
-use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::wire::command::{PeerState, RegionState};
 use quorate_proto::{KeyRange, NodeId, PeerId, Region, RegionId, Role, StoreId};
 

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use prost::Message;
 use quorate_consensus::time::Instant;
-use quorate_proto::limits::{KNOWN_VERSION, MAX_FRAME_BYTES};
+use quorate_proto::limits::MAX_FRAME_BYTES;
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::wire::placement::{OrderRefusal, RegionReport, StoreOrders, StoreReport};
 use quorate_proto::{RegionId, Role};
 
