@@ -3,7 +3,7 @@
 //! are fixed.
 
 use quorate_proto::version::FLOOR_VERSION;
-use quorate_test_support::{ClusterShape, program};
+use quorate_test_support::{ClusterShape, program, until};
 
 use super::mixed::MixedCluster;
 use super::{TIMEOUT, listed_version, older_program, raise_version, restart, run_older};
@@ -19,8 +19,11 @@ async fn a_raise_to_the_floor_allows_a_rolling_upgrade() {
     let raise = format!("`quorate settings set cluster_version={FLOOR_VERSION}`");
     let may_stop = format!("may-stop {} --wait 60", cluster.stores[0].address);
     let advises_raise = || {
-        ["status --wait-settled 60", &may_stop]
-            .map(|line| run_cli(cluster, line).with_code(0).stdout.contains(&raise))
+        let status = until("the cluster is healthy", TIMEOUT, || {
+            let output = run_cli(cluster, "status");
+            if output.code == 0 { Ok(output) } else { Err(format!("{output:?}")) }
+        });
+        [status, run_cli(cluster, &may_stop).with_code(0)].map(|it| it.stdout.contains(&raise))
     };
     assert_eq!(advises_raise(), [true, true]);
     assert_eq!(listed_version(|arguments| cluster.quorate(arguments)), mixed.version);
