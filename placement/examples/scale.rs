@@ -20,9 +20,10 @@ use quorate_placement::core::cluster::tree::SavedRegion;
 use quorate_placement::core::leader::health_scan::HealthScan;
 use quorate_placement::core::leader::{Leader, REGIONS_PER_ROUND, SCHEDULE_INTERVAL};
 use quorate_placement::core::replicated::command::{
-    CLUSTER_VERSION, Command, CommandOutcome, PlacementMember, StoreJoinRequest,
+    Command, CommandOutcome, PlacementMember, StoreJoinRequest,
 };
 use quorate_placement::core::replicated::state::ClusterState;
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::wire::placement::{RegionReport, RegionTraffic, StoreReport, TrafficCounts};
 use quorate_proto::{Epoch, KeyRange, NodeId, Peer, PeerId, Region, RegionId, Role, StoreId, Term};
 
@@ -96,7 +97,7 @@ impl Cluster {
             members: vec![member],
             initial_stores: 3,
             replicas: 3,
-            version: CLUSTER_VERSION,
+            version: KNOWN_VERSION,
         });
         cluster.apply(Command::ExtendTime { ceiling_ms: 10_000_000 });
         (1..=stores + 1).for_each(|store| cluster.join(store));
@@ -264,7 +265,7 @@ impl Cluster {
             traffic: traffic.collect(),
             store_id: store.0,
             incarnation: 1,
-            known_version: CLUSTER_VERSION,
+            known_version: KNOWN_VERSION,
             regions,
             full,
             ..StoreReport::default()

@@ -46,8 +46,8 @@ macro_rules! features {
 }
 
 features! {
-    /// Manifests and log segments have formats that 0.1.8 refuses, because it would
-    /// restore the data without its roles.
+    /// Manifests and log segments have formats that 0.1.8 refuses, because it would restore the data
+    /// without its roles.
     ConfigurationInBackups: 20, "[backups](backup.md#limits) that no older release restores without \
         their roles";
     /// Stores return the sum of a range's hashes. Stores of 0.1.8 return only TiKV's checksum.
@@ -56,6 +56,8 @@ features! {
     /// A store without a `host` label is on the host of its address. A placement leader of
     /// 0.1.8 would move the replicas back.
     DerivedHosts: 20, "replicas that are spread over [hosts](zones.md) without labels";
+    /// No rule misses the transactional keys of its range. The raise is refused while one does.
+    CompleteRules: 20, "rules that [miss no keys](zones.md#rules-that-miss-keys)";
 }
 
 #[cfg(test)]

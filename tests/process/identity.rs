@@ -181,7 +181,7 @@ async fn a_stopped_cluster_moves_to_other_addresses() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     write(&cluster).await;
     let stores = cluster.store_ids();
-    // An initial member must have persisted the cluster version.
+    // Each member must have applied the entry that founds the cluster.
     for index in 0..3 {
         cluster.make_placement_leader(index).await;
     }

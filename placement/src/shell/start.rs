@@ -15,6 +15,7 @@ use std::time::Duration;
 use quorate_consensus::shell::clock;
 use quorate_consensus::view::GroupView;
 use quorate_engine::Engine;
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::wire::placement::JoinPlacementRequest;
 use quorate_proto::{NodeId, PeerId, Role};
 use quorate_server::listen;
@@ -30,7 +31,7 @@ use crate::core::driver::bootstrap::DataDirIds;
 use crate::core::driver::founding::Founding;
 use crate::core::driver::startup::{DataDirState, MemberOrigin, StartPath, StartRefusal};
 use crate::core::driver::{DriverOptions, ExitReason, LocalMember, MembershipStatus};
-use crate::core::replicated::command::{CLUSTER_VERSION, PlacementMember};
+use crate::core::replicated::command::PlacementMember;
 use crate::core::replicated::state::ClusterState;
 use crate::error::PlacementError;
 
@@ -91,7 +92,7 @@ pub(super) fn local(
             stores => stores,
         },
         replicas: config.replicas,
-        version: CLUSTER_VERSION,
+        version: KNOWN_VERSION,
         save_interval: Duration::from_millis(config.save_interval_ms),
     };
     let listed = config.group().unwrap_or_default().into_iter().map(|member| member.address);
@@ -195,7 +196,7 @@ async fn join(
         data_id: joined.data_id,
         known_address: String::new(),
         claimed_addresses: Vec::new(),
-        known_version: CLUSTER_VERSION,
+        known_version: KNOWN_VERSION,
     };
     tracing::info!(through = %config.join.join(","), "requesting to join the placement group");
     let dialer = sockets.security.dialer();

@@ -7,10 +7,11 @@ use quorate_consensus::api::{ApplyTask, CommittedEntry, SnapshotInstall};
 use quorate_engine::{Cf, Direction, Engine, EngineError, MemoryEngine, Reader, WriteBatch};
 use quorate_placement::core::driver::applied::{AppliedStatus, GROUP};
 use quorate_placement::core::replicated::command::{
-    CLUSTER_VERSION, Command, CommandOutcome, MemberJoinRequest, PlacementMember,
+    Command, CommandOutcome, MemberJoinRequest, PlacementMember,
 };
 use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::limits::INITIAL_INDEX;
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::wire::placement_state as wire;
 use quorate_proto::{LogIndex, NodeId, Role, StoreId, Term};
 
@@ -156,7 +157,7 @@ fn an_installation_that_a_crash_interrupted_is_finished_at_the_next_start() {
 #[test]
 fn a_command_of_a_newer_version_stops_the_member() {
     let mut replica = Replica::bootstrapped();
-    let newer = wire::Command { version: CLUSTER_VERSION + 1, kind: None };
+    let newer = wire::Command { version: KNOWN_VERSION + 1, kind: None };
     let error = replica.apply_entry(newer.encode_length_delimited_to_vec().into()).unwrap_err();
     assert!(error.is_fatal());
     assert!(error.to_string().contains("at least as new as the rest"), "{error}");

@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, Plan};
-use quorate_proto::version::FLOOR_VERSION;
+use quorate_placement::core::replicated::command::{Command, Plan};
+use quorate_proto::version::{FLOOR_VERSION, KNOWN_VERSION};
 use quorate_proto::wire::placement_state::goal::{self, Kind};
 use quorate_proto::wire::placement_state::{
     self as wire, End, LifecycleAim as Aim, LifecycleState as State,
@@ -121,8 +121,8 @@ fn a_member_that_is_too_old_for_a_raise_stops_at_its_stamp() {
         wire::Command::decode_length_delimited(encoded).unwrap().version
     };
     assert_eq!(stamp("cluster_version", FLOOR_VERSION), FLOOR_VERSION);
-    assert_eq!(stamp("cluster_version", CLUSTER_VERSION), CLUSTER_VERSION);
+    assert_eq!(stamp("cluster_version", KNOWN_VERSION), KNOWN_VERSION);
     // Members of the previous release must apply or refuse these like the others.
-    assert_eq!(stamp("cluster_version", CLUSTER_VERSION + 1), FLOOR_VERSION);
-    assert_eq!(stamp("merge.at_once", CLUSTER_VERSION), FLOOR_VERSION);
+    assert_eq!(stamp("cluster_version", KNOWN_VERSION + 1), FLOOR_VERSION);
+    assert_eq!(stamp("merge.at_once", KNOWN_VERSION), FLOOR_VERSION);
 }

@@ -1,9 +1,10 @@
 //! Tests of the replicated keyspace registry: names, ids, and removal along with role grants.
 
-use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, CommandOutcome};
+use quorate_placement::core::replicated::command::{Command, CommandOutcome};
 use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::access::RoleGrant;
 use quorate_proto::keyspace::{MAX_ID, MAX_KEYSPACES};
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::wire::access::{RoleBindings, RoleChange};
 use quorate_proto::wire::placement::KeyspaceChange;
 use quorate_proto::wire::placement::keyspace_entry::State::{self, Enabled, Removed, Removing};
@@ -37,7 +38,7 @@ fn assert_refused(machine: &mut TestState, name: &str, id: u32, state: State, ex
 
 #[test]
 fn invalid_names_and_ids_are_refused() {
-    let machine = &mut TestState::at_version(CLUSTER_VERSION, 1);
+    let machine = &mut TestState::at_version(KNOWN_VERSION, 1);
     for name in ["", "-a", "a b", "a/b", "é", "a\n", &"a".repeat(65)] {
         assert_refused(machine, name, 1, Enabled, "1 to 64");
     }
@@ -51,7 +52,7 @@ fn invalid_names_and_ids_are_refused() {
 
 #[test]
 fn a_keyspace_id_is_never_reused() {
-    let machine = &mut TestState::at_version(CLUSTER_VERSION, 1);
+    let machine = &mut TestState::at_version(KNOWN_VERSION, 1);
     assert_refused(machine, "shop", 2, Removing, "there is no keyspace");
     change(machine, "shop", 2, Enabled);
     assert_refused(machine, "shop", 3, Enabled, "exists already");
@@ -80,7 +81,7 @@ fn a_keyspace_id_is_never_reused() {
 
 #[test]
 fn a_removal_revokes_the_grants_within_the_keyspace_only() {
-    let machine = &mut TestState::at_version(CLUSTER_VERSION, 1);
+    let machine = &mut TestState::at_version(KNOWN_VERSION, 1);
     let bindings = |texts: &[&str]| -> Vec<_> {
         texts.iter().map(|text| (&text.parse::<RoleGrant>().unwrap()).into()).collect()
     };
@@ -99,7 +100,7 @@ fn a_removal_revokes_the_grants_within_the_keyspace_only() {
 
 #[test]
 fn the_number_of_keyspaces_is_bounded() {
-    let machine = &mut TestState::at_version(CLUSTER_VERSION, 1);
+    let machine = &mut TestState::at_version(KNOWN_VERSION, 1);
     for id in 1..MAX_KEYSPACES as u32 {
         assert_eq!(machine.apply(command(&format!("k{id}"), id, Enabled)), CommandOutcome::Done);
     }
@@ -114,7 +115,7 @@ fn a_grant_that_follows_the_removal_of_its_keyspace_is_refused() {
     let grant = ["a=admin", r"s=write:r\x00\x00\x01"];
     let grant = grant.map(|text| (&text.parse::<RoleGrant>().unwrap()).into()).to_vec();
     let grant = RoleChange { grant, ..Default::default() };
-    let machine = &mut TestState::at_version(CLUSTER_VERSION, 1);
+    let machine = &mut TestState::at_version(KNOWN_VERSION, 1);
     for state in [Enabled, Removing, Removed, Enabled] {
         change(machine, "shop", 1, state);
         let outcome = machine.apply(Command::ChangeRoles(grant.clone()));

@@ -20,8 +20,9 @@ use quorate_placement::core::leader::{
     Leader, MemberAction, MemberProgress, PLACEMENT_GROUP, PlacementGroupStep, RaftProgress,
 };
 use quorate_placement::core::replicated::command::{
-    CLUSTER_VERSION, Command, CommandOutcome, MemberJoinRequest, MemberRefusal, PlacementMember,
+    Command, CommandOutcome, MemberJoinRequest, MemberRefusal, PlacementMember,
 };
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::{LogIndex, NodeId, Role, Term};
 
 use crate::support::{TestState, moves, removes, seconds};
@@ -66,7 +67,7 @@ impl Group {
             members: (1..=members).map(member).collect(),
             initial_stores: 1,
             replicas: 3,
-            version: CLUSTER_VERSION,
+            version: KNOWN_VERSION,
         });
         machine.apply(Command::ExtendTime { ceiling_ms: 10_000_000 });
         let leader = Leader::new(Term(1), &machine.state, seconds(0));

@@ -2,7 +2,8 @@
 
 use quorate_placement::core::cluster::tree::{RegionStats, RegionStatus, RegionTree};
 use quorate_placement::core::leader::quotas::Usage;
-use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, CommandOutcome};
+use quorate_placement::core::replicated::command::{Command, CommandOutcome};
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::wire::placement::{Quota, QuotaKeys, QuotaUpdate};
 
 use crate::support::{TestState, region, status_led_by};
@@ -105,7 +106,7 @@ fn the_keys_of_a_neighbour_cause_no_refusal() {
 
 #[test]
 fn a_verdict_is_durable_and_does_not_undo_a_later_change() {
-    let machine = &mut TestState::at_version(CLUSTER_VERSION, 1);
+    let machine = &mut TestState::at_version(KNOWN_VERSION, 1);
     let put = |quota, if_revision| {
         Command::UpdateQuotas(QuotaUpdate { put: vec![quota], if_revision, ..Default::default() })
     };

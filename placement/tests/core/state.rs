@@ -7,10 +7,11 @@ use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::cluster::tree::SavedRegion;
 use quorate_placement::core::leader::ids::IdRange;
 use quorate_placement::core::replicated::command::{
-    BadCommand, CLUSTER_VERSION, Command, CommandOutcome, JoinRefusal, StoreJoinRequest,
+    BadCommand, Command, CommandOutcome, JoinRefusal, StoreJoinRequest,
 };
 use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::limits::SENTINEL_START;
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::{Epoch, RegionId, StoreId, Term, Tso};
 
 use crate::support::{TestState, initialize, region, status_led_by, store_join_request};
@@ -215,13 +216,10 @@ fn saved_routes_follow_epoch_rules_and_round_trip() {
 fn a_newer_command_is_distinguished_from_corruption() {
     use prost::Message;
     use quorate_proto::wire::placement_state as wire;
-    let newer = wire::Command { version: CLUSTER_VERSION + 1, kind: None };
+    let newer = wire::Command { version: KNOWN_VERSION + 1, kind: None };
     let mut bytes = newer.encode_length_delimited_to_vec().into();
     let refused = Command::decode(&mut bytes);
-    assert_eq!(
-        refused,
-        Err(BadCommand::Newer { found: CLUSTER_VERSION + 1, known: CLUSTER_VERSION })
-    );
+    assert_eq!(refused, Err(BadCommand::Newer { found: KNOWN_VERSION + 1, known: KNOWN_VERSION }));
     let mut damaged = bytes::Bytes::from_static(&[5, 0xff, 0xff]);
     assert!(matches!(Command::decode(&mut damaged), Err(BadCommand::Decode(_))));
     let mut unbounded = Command::AllocateIds { count: u64::MAX }.encode();

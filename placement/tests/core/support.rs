@@ -8,9 +8,10 @@ use quorate_placement::core::cluster::tree::{RegionStats, RegionStatus};
 use quorate_placement::core::leader::Leader;
 use quorate_placement::core::leader::health_scan::{ClusterHealth, HealthScan};
 use quorate_placement::core::replicated::command::{
-    CLUSTER_VERSION, Command, CommandOutcome, PlacementMember, StoreJoinRequest,
+    Command, CommandOutcome, PlacementMember, StoreJoinRequest,
 };
 use quorate_placement::core::replicated::state::ClusterState;
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::{Epoch, KeyRange, NodeId, Peer, PeerId, Region, RegionId, Role, StoreId, Term};
 
 /// A state machine with its disk, as a member runs it.
@@ -83,13 +84,7 @@ pub fn initialize(cluster_id: u64, initial_stores: u32) -> Command {
             role: Role::Voter,
         })
         .collect();
-    Command::Initialize {
-        cluster_id,
-        members,
-        initial_stores,
-        replicas: 3,
-        version: CLUSTER_VERSION,
-    }
+    Command::Initialize { cluster_id, members, initial_stores, replicas: 3, version: KNOWN_VERSION }
 }
 
 /// Returns a change that adds a replica, which is to become a voter.

@@ -13,12 +13,11 @@ use quorate_consensus::snapshot::SnapshotSource;
 use quorate_consensus::worker::{ApplyOutcome, ApplyProgress};
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::limits::INITIAL_INDEX;
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::wire::placement_state as wire;
 use quorate_proto::{LogIndex, RegionId, Term};
 
-use crate::core::replicated::command::{
-    BadCommand, CLUSTER_VERSION, Command, CommandOutcome, PlacementMember,
-};
+use crate::core::replicated::command::{BadCommand, Command, CommandOutcome, PlacementMember};
 use crate::core::replicated::state::ClusterState;
 
 /// The id of placement's single Raft group.
@@ -187,9 +186,9 @@ impl AppliedStatus {
         };
         let state =
             wire::SnapshotState::decode(install.state).map_err(|error| fatal(error.to_string()))?;
-        if state.version > CLUSTER_VERSION {
+        if state.version > KNOWN_VERSION {
             return Err(fatal(format!(
-                "it has version {}, this binary supports up to {CLUSTER_VERSION}: upgrade quorate",
+                "it has version {}, this binary supports up to {KNOWN_VERSION}: upgrade quorate",
                 state.version
             )));
         }

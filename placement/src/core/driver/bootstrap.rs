@@ -100,7 +100,7 @@ pub(crate) fn response(
     let to_wire =
         |(member, number): (&NodeId, &u64)| FoundingFolder { member_id: member.0, number: *number };
     let dir_ids = dir_ids.iter().map(to_wire).collect();
-    let known_version = crate::core::replicated::command::CLUSTER_VERSION;
+    let known_version = quorate_proto::version::KNOWN_VERSION;
     FoundingResponse {
         member_id: me.0,
         fingerprint,

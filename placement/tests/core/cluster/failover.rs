@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use quorate_placement::core::cluster::stores::StoreState;
-use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command};
-use quorate_proto::version::FLOOR_VERSION;
+use quorate_placement::core::replicated::command::Command;
+use quorate_proto::version::{FLOOR_VERSION, KNOWN_VERSION};
 use quorate_proto::{Peer, PeerId, RegionId, Role, StoreId};
 
 use super::moves::move_replica;
@@ -242,13 +242,13 @@ fn store_version(cluster: &Cluster) -> u32 {
 fn stores_get_the_newest_version_that_all_support() {
     let mut cluster = Cluster::new(4, 2);
     cluster.report_all(true);
-    assert_eq!(store_version(&cluster), CLUSTER_VERSION);
+    assert_eq!(store_version(&cluster), KNOWN_VERSION);
     cluster.stores.get_mut(&4).unwrap().runs_old_binary = true;
     cluster.report_all(true);
     assert_eq!(store_version(&cluster), FLOOR_VERSION);
     cluster.stores.get_mut(&4).unwrap().runs_old_binary = false;
     cluster.report_all(true);
-    assert_eq!(store_version(&cluster), CLUSTER_VERSION);
+    assert_eq!(store_version(&cluster), KNOWN_VERSION);
 }
 
 #[test]
@@ -256,5 +256,5 @@ fn the_version_is_sent_while_a_store_is_down() {
     let mut cluster = Cluster::new(4, 2);
     cluster.stores.get_mut(&4).unwrap().dead = true;
     cluster.failover();
-    assert_eq!(store_version(&cluster), CLUSTER_VERSION);
+    assert_eq!(store_version(&cluster), KNOWN_VERSION);
 }

@@ -45,9 +45,9 @@ use quorate_placement::core::cluster::report::{OrderRefusal, ReceivedReport, Sto
 use quorate_placement::core::cluster::tree::ReportedMerge;
 use quorate_placement::core::leader::Leader;
 use quorate_placement::core::leader::oracle::CEILING_AHEAD_MS;
-use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, CommandOutcome};
+use quorate_placement::core::replicated::command::{Command, CommandOutcome};
 use quorate_proto::limits::SENTINEL_START;
-use quorate_proto::version::FLOOR_VERSION;
+use quorate_proto::version::{FLOOR_VERSION, KNOWN_VERSION};
 use quorate_proto::{Peer, PeerId, Region, RegionId, Role, StoreId, Term};
 
 use crate::support::{TestState, region, report, seconds, store_join_request};
@@ -416,7 +416,7 @@ impl Cluster {
             known_version: if self.stores[&store].runs_old_binary {
                 FLOOR_VERSION
             } else {
-                CLUSTER_VERSION
+                KNOWN_VERSION
             },
             ..StoreStats::default()
         };

@@ -5,7 +5,8 @@ use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_placement::core::driver::{
     DriverEffect, DriverEvent, MemberResponse, MembershipStatus, RefusalKind,
 };
-use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, StoreJoinRequest};
+use quorate_placement::core::replicated::command::{Command, StoreJoinRequest};
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::wire::peer::Whereabouts;
 use quorate_proto::wire::placement::JoinPlacementRequest;
 use quorate_proto::{LogIndex, NodeId, PeerId, Role, StoreId, Term};
@@ -45,7 +46,7 @@ fn an_announced_address_applies_until_the_log_catches_up() {
 
 /// Returns the membership check of initial member 2, whose directory records the address `from`.
 fn moving(from: &str, to: &str) -> JoinPlacementRequest {
-    let (known_address, address, known_version) = (from.to_owned(), to.to_owned(), CLUSTER_VERSION);
+    let (known_address, address, known_version) = (from.to_owned(), to.to_owned(), KNOWN_VERSION);
     JoinPlacementRequest {
         cluster_id: 9,
         member_id: 2,

@@ -3,9 +3,9 @@
 use quorate_consensus::time::Instant;
 use quorate_placement::core::driver::founding::{Founding, PROBATION, ReceivedCall};
 use quorate_placement::core::driver::{MembershipStatus, RefusalKind};
-use quorate_placement::core::replicated::command::CLUSTER_VERSION;
 use quorate_proto::footprint::request_type;
 use quorate_proto::identity::Recipient;
+use quorate_proto::version::KNOWN_VERSION;
 
 use super::TestMember;
 use crate::support::store_join_request;
@@ -13,7 +13,7 @@ use crate::support::store_join_request;
 #[test]
 fn the_store_of_a_founding_node_joins_first() {
     let own = Some(store_join_request(1).address);
-    let mut node = TestMember::with_store(own, CLUSTER_VERSION, MembershipStatus::NoCheckNeeded, 0);
+    let mut node = TestMember::with_store(own, KNOWN_VERSION, MembershipStatus::NoCheckNeeded, 0);
     node.elect(6);
     assert_eq!(node.request(store_join_request(2)).unwrap_err().kind, RefusalKind::Unavailable);
     assert_eq!(node.request(store_join_request(1)).unwrap().store_id, 1);

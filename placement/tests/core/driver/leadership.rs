@@ -9,8 +9,8 @@ use quorate_placement::core::driver::{
     CallStep, DriverEffect, DriverEvent, LeaderCall, RaftOutcome, RefusalKind,
 };
 use quorate_placement::core::leader::oracle::CEILING_AHEAD_MS;
-use quorate_placement::core::replicated::command::CLUSTER_VERSION;
 use quorate_placement::core::replicated::command::StoreJoinRequest;
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::wire::{pdpb, placement as wire};
 use quorate_proto::{NodeId, PeerId, Term};
 
@@ -22,7 +22,7 @@ pub(super) fn report(full: bool) -> wire::StoreReport {
         cluster_id: 9,
         store_id: 1,
         incarnation: 1,
-        known_version: CLUSTER_VERSION,
+        known_version: KNOWN_VERSION,
         full,
         ..Default::default()
     }

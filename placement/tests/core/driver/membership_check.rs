@@ -7,7 +7,8 @@ use quorate_placement::core::driver::{
     DriverEffect, DriverEvent, ExitReason, KnownGroup, MemberResponse, MembershipStatus,
     PlacementRefusal, RefusalKind,
 };
-use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, PlacementMember};
+use quorate_placement::core::replicated::command::{Command, PlacementMember};
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::wire::peer::Whereabouts;
 use quorate_proto::wire::placement::JoinPlacementRequest;
 use quorate_proto::{LogIndex, NodeId, PeerId, Role, Term};
@@ -61,7 +62,7 @@ fn confirmation(node: &mut TestMember) -> Option<MembershipStatus> {
 
 /// Sets the member list in the member's own state.
 fn initialize(node: &mut TestMember, members: Vec<PlacementMember>) {
-    let (cluster_id, initial_stores, replicas, version) = (9, 1, 1, CLUSTER_VERSION);
+    let (cluster_id, initial_stores, replicas, version) = (9, 1, 1, KNOWN_VERSION);
     node.state.apply(Command::Initialize {
         cluster_id,
         members,

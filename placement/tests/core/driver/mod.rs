@@ -34,9 +34,9 @@ use quorate_placement::core::driver::{
     MembershipStatus, PlacementDriver, PlacementRefusal, RaftOutcome, TICK_INTERVAL,
 };
 use quorate_placement::core::leader::oracle::ClockReading;
-use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, PlacementMember};
+use quorate_placement::core::replicated::command::{Command, PlacementMember};
 use quorate_placement::core::replicated::state::ClusterState;
-use quorate_proto::version::FLOOR_VERSION;
+use quorate_proto::version::{FLOOR_VERSION, KNOWN_VERSION};
 use quorate_proto::{NodeId, PeerId, Role, Term};
 
 /// Milliseconds since the Unix epoch when a test begins.
@@ -72,7 +72,7 @@ struct TestMember {
 
 impl TestMember {
     fn new(membership: MembershipStatus, data_id: u64) -> Self {
-        Self::of_version(CLUSTER_VERSION, membership, data_id)
+        Self::of_version(KNOWN_VERSION, membership, data_id)
     }
 
     fn of_version(version: u32, membership: MembershipStatus, data_id: u64) -> Self {

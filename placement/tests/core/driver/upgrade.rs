@@ -4,8 +4,8 @@ use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::driver::RefusalKind;
 use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_placement::core::driver::requests::upgrade::CheckUpgrade;
-use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command};
-use quorate_proto::version::FLOOR_VERSION;
+use quorate_placement::core::replicated::command::Command;
+use quorate_proto::version::{FLOOR_VERSION, KNOWN_VERSION};
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{NodeId, StoreId};
 
@@ -14,7 +14,7 @@ use super::leadership::report;
 use crate::support::store_join_request;
 
 const OLD: u32 = FLOOR_VERSION;
-const NEW: u32 = CLUSTER_VERSION;
+const NEW: u32 = KNOWN_VERSION;
 
 #[test]
 fn cluster_version_waits_for_all_binaries_and_then_bars_older_ones() {

@@ -3,9 +3,10 @@
 //! A change of settings is validated when it is applied, and a value that equals the default is not
 //! stored. So the name, the kind and the default of a setting all decide what a member writes.
 
-use quorate_placement::core::replicated::command::{CLUSTER_VERSION, CommandOutcome};
+use quorate_placement::core::replicated::command::CommandOutcome;
 use quorate_placement::core::replicated::settings::SettingKind::{Number, Odd, Switch, Text};
 use quorate_placement::core::replicated::settings::{self, SettingKind};
+use quorate_proto::version::KNOWN_VERSION;
 
 use super::set;
 use crate::support::TestState;
@@ -67,7 +68,7 @@ fn released_settings_keep_their_names_defaults_and_kinds() {
 #[test]
 fn a_raise_to_any_version_applies() {
     let mut machine = TestState::founded_at(1);
-    for version in 1..=CLUSTER_VERSION {
+    for version in 1..=KNOWN_VERSION {
         let outcome = machine.replay(set("cluster_version", &version.to_string()));
         assert_eq!(outcome, CommandOutcome::Done);
         assert_eq!(machine.reloaded().cluster().unwrap().version, version);

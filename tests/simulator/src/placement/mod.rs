@@ -22,15 +22,13 @@ pub(crate) use quorate_placement::core::driver::applied::GROUP;
 use quorate_placement::core::driver::{
     CallStep, DriverEffect, DriverEvent, MemberResponse, PlacementDriver, RaftOutcome,
 };
-use quorate_placement::core::replicated::command::{
-    self, CLUSTER_VERSION, Command, CommandOutcome,
-};
+use quorate_placement::core::replicated::command::{self, Command, CommandOutcome};
 use quorate_placement::core::replicated::settings::{
     CLUSTER_VERSION_NAME, PAUSED, RETENTION, SPLIT_AFTER, SPLIT_LOAD,
 };
 use quorate_placement::core::replicated::state::ClusterState;
 use quorate_placement::core::scheduling::checker::Checker;
-use quorate_proto::version::FLOOR_VERSION;
+use quorate_proto::version::{FLOOR_VERSION, KNOWN_VERSION};
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{LogIndex, NodeId, PeerId, Role, StoreId};
 
@@ -163,7 +161,7 @@ impl MemberRole {
             0 => DEFAULT_RETENTION_MS,
             retention_ms => retention_ms,
         };
-        if version == CLUSTER_VERSION {
+        if version == KNOWN_VERSION {
             if self.state.settings().gc_retention_ms() != retention_ms {
                 self.set(RETENTION, retention_ms, host);
             }
@@ -183,7 +181,7 @@ impl MemberRole {
                 self.set(SPLIT_LOAD, 20, host);
             }
         } else if (1..=host.cx.now()).contains(&host.cx.settings.raise_at) {
-            self.set(CLUSTER_VERSION_NAME, CLUSTER_VERSION, host);
+            self.set(CLUSTER_VERSION_NAME, KNOWN_VERSION, host);
         }
         self.remove_stores_early(host);
     }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use quorate_proto::NodeId;
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::wire::placement as wire;
 
 use super::{POLL_INTERVAL, REPLICATION_TIMEOUT, RequestResult};
@@ -11,7 +12,7 @@ use crate::core::cluster::stores::StoreInfo;
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
-use crate::core::replicated::command::{CLUSTER_VERSION, CommandOutcome, StoreJoinRequest};
+use crate::core::replicated::command::{CommandOutcome, StoreJoinRequest};
 
 /// Maximum number of processes that one error lists.
 const MAX_LISTED: usize = 8;
@@ -85,7 +86,7 @@ impl LeaderRequest for CheckUpgrade {
     fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let (state, contacts) = (ctx.state, ctx.leader.stores());
         // Anything other than a valid increase is left to the normal validation of settings.
-        if self.version <= ctx.cluster_version() || self.version > CLUSTER_VERSION {
+        if self.version <= ctx.cluster_version() || self.version > KNOWN_VERSION {
             return Ok(RequestStep::Response(()));
         }
         let others = ctx.local.members(state).filter(|member| member.id != ctx.local.me.id);

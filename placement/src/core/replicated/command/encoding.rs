@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_proto::version::FLOOR_VERSION;
+use quorate_proto::version::{FLOOR_VERSION, KNOWN_VERSION};
 use quorate_proto::wire::placement_state::command::Kind;
 use quorate_proto::wire::{metapb, placement_state as wire};
 use quorate_proto::{NodeId, Region, StoreId, Term};
 
 use super::{
-    BadCommand, CLUSTER_VERSION, Command, MAX_IDS, MAX_SAVED_REGIONS, MemberJoinRequest,
-    PlacementMember, StoreJoinRequest, member, plan, scheduling_fields,
+    BadCommand, Command, MAX_IDS, MAX_SAVED_REGIONS, MemberJoinRequest, PlacementMember,
+    StoreJoinRequest, member, plan, scheduling_fields,
 };
 use crate::core::cluster::report::leader_from_wire;
 use crate::core::cluster::tree::SavedRegion;
@@ -25,7 +25,7 @@ impl Command {
         let raises = changes.iter().filter(|(name, _)| name == settings::CLUSTER_VERSION_NAME);
         let versions = raises.filter_map(|(_, value)| value.parse().ok());
         // Every member refuses a version that no release knows, so none has to stop.
-        versions.filter(|version| *version <= CLUSTER_VERSION).fold(FLOOR_VERSION, u32::max)
+        versions.filter(|version| *version <= KNOWN_VERSION).fold(FLOOR_VERSION, u32::max)
     }
 
     /// Encodes the command as length-delimited protobuf, ready to propose.
@@ -117,8 +117,8 @@ impl Command {
     pub fn decode(data: &mut Bytes) -> Result<Self, BadCommand> {
         let command = wire::Command::decode_length_delimited(data)
             .map_err(|error| BadCommand::Decode(error.to_string()))?;
-        if command.version > CLUSTER_VERSION {
-            return Err(BadCommand::Newer { found: command.version, known: CLUSTER_VERSION });
+        if command.version > KNOWN_VERSION {
+            return Err(BadCommand::Newer { found: command.version, known: KNOWN_VERSION });
         }
         Ok(match command.kind.ok_or(BadCommand::Missing("its kind"))? {
             Kind::Initialize(wire) => {
@@ -133,8 +133,8 @@ impl Command {
                 let (initial_stores, replicas) = (wire.initial_stores, wire.replicas);
                 let cluster_id = wire.cluster_id;
                 let version = wire.cluster_version.max(1);
-                if version > CLUSTER_VERSION {
-                    return Err(BadCommand::Newer { found: version, known: CLUSTER_VERSION });
+                if version > KNOWN_VERSION {
+                    return Err(BadCommand::Newer { found: version, known: KNOWN_VERSION });
                 }
                 Command::Initialize { cluster_id, members, initial_stores, replicas, version }
             }

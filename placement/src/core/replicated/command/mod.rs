@@ -34,9 +34,6 @@ pub(crate) mod plan;
 pub(crate) mod safe_points;
 pub(crate) mod scheduling_fields;
 
-/// The newest cluster version (the format of commands and records) that this binary supports. A
-/// running cluster keeps its older format until an administrator raises `cluster_version`.
-pub const CLUSTER_VERSION: u32 = quorate_proto::version::KNOWN_VERSION;
 /// Maximum number of ids that one command allocates.
 pub const MAX_IDS: u64 = 1_000_000;
 /// Maximum number of regions that one command saves.

@@ -15,6 +15,7 @@ use prost::Message;
 use quorate_engine::{Cf, Direction, EngineError, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
 use quorate_proto::history::TimestampHistory;
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::wire::access::PasswordList;
 use quorate_proto::wire::placement::{KeyspaceEntry, QuotaList};
 use quorate_proto::wire::placement_state as wire;
@@ -22,8 +23,8 @@ use quorate_proto::wire::placement_state::record::Kind;
 use quorate_proto::{NodeId, Region, RegionId, StoreId, Tso};
 
 use super::command::{
-    BadCommand, CLUSTER_VERSION, MemberCandidate, PlacementMember, labels_from_wire,
-    labels_to_wire, plan, safe_points, scheduling_fields,
+    BadCommand, MemberCandidate, PlacementMember, labels_from_wire, labels_to_wire, plan,
+    safe_points, scheduling_fields,
 };
 use super::settings::ClusterSettings;
 use super::state::{ClusterCounters, ClusterInfo};
@@ -161,8 +162,8 @@ impl StoredRecord {
     fn decode(value: &[u8]) -> Result<Self, BadCommand> {
         let record =
             wire::Record::decode(value).map_err(|error| BadCommand::Decode(error.to_string()))?;
-        if record.version > CLUSTER_VERSION {
-            return Err(BadCommand::Newer { found: record.version, known: CLUSTER_VERSION });
+        if record.version > KNOWN_VERSION {
+            return Err(BadCommand::Newer { found: record.version, known: KNOWN_VERSION });
         }
         Ok(match record.kind.ok_or(BadCommand::Missing("its kind"))? {
             Kind::Cluster(wire) => StoredRecord::Cluster(ClusterInfo {

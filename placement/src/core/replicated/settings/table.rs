@@ -1,13 +1,13 @@
 //! The table of all cluster settings, with their defaults, bounds, descriptions and accessors.
 
+use quorate_proto::version::KNOWN_VERSION;
+
 use super::{
     CLUSTER_VERSION_NAME, ClusterSettings, LEVELS, ON, PAUSED, REPLICAS, RETENTION, RULES,
     SettingDefinition, SettingKind,
 };
 
-use crate::core::replicated::command::CLUSTER_VERSION;
-
-const _: () = assert!(CLUSTER_VERSION == 20, "update the default of cluster_version below");
+const _: () = assert!(KNOWN_VERSION == 20, "update the default of cluster_version below");
 
 const fn setting(
     name: &'static str,
@@ -73,7 +73,7 @@ cluster_settings! {
     setting(
         CLUSTER_VERSION_NAME,
         "20",
-        SettingKind::Number(1, CLUSTER_VERSION as u64),
+        SettingKind::Number(1, KNOWN_VERSION as u64),
         "format version of replicated data; raise it once every placement member and every \
          store runs the newer binary",
     );

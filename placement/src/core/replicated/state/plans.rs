@@ -3,10 +3,11 @@
 
 use quorate_engine::WriteBatch;
 use quorate_proto::PeerId;
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::wire::placement_state::PauseScheduler;
 
 use super::ClusterState;
-use crate::core::replicated::command::{CLUSTER_VERSION, Command, Plan};
+use crate::core::replicated::command::{Command, Plan};
 use crate::core::replicated::record::{self, StoredRecord};
 use crate::core::replicated::settings::{
     BadSetting, CLUSTER_VERSION_NAME, IF_RULES, PAUSED, REPLICAS,
@@ -89,7 +90,7 @@ impl ClusterState {
     pub fn check_settings(&self, changes: &[(String, String)]) -> Result<(), BadSetting> {
         let replicas = self.cluster.map_or(3, |cluster| cluster.replicas);
         self.settings.check(changes, replicas)?;
-        let version = self.cluster.map_or(CLUSTER_VERSION, |cluster| cluster.version);
+        let version = self.cluster.map_or(KNOWN_VERSION, |cluster| cluster.version);
         for (name, value) in changes {
             let is_downgrade = value.parse::<u32>().is_ok_and(|value| value < version);
             if name == CLUSTER_VERSION_NAME && is_downgrade {

@@ -1,14 +1,12 @@
 //! Prepares changes of the placement rules, so that every member applies them alike.
 
+use quorate_proto::version::{Feature, KNOWN_VERSION, allows};
+
 use super::ClusterState;
 use crate::core::cluster::rule::{Rule, RuleFinding, RuleHazard, RuleSet};
-use crate::core::replicated::command::CLUSTER_VERSION;
 use crate::core::replicated::settings::{
-    BadSetting, CLUSTER_VERSION_NAME, REPLICAS, RESOLUTION, RULES,
+    BadSetting, CLUSTER_VERSION_NAME, REPLICAS, RESOLUTION, RULES, usable_replicas,
 };
-
-/// The cluster version from which no rule misses keys.
-const COMPLETE_RULES_SINCE: u32 = 20;
 
 impl ClusterState {
     /// Returns the stored placement rules.
@@ -20,8 +18,7 @@ impl ClusterState {
     }
 
     fn odd_replicas(&self) -> u32 {
-        // A cluster may have been created with an even number of replicas.
-        self.cluster.map_or(3, |cluster| (cluster.replicas | 1).min(7))
+        self.cluster.map_or(3, |cluster| usable_replicas(cluster.replicas))
     }
 
     /// Checks that the rules will hold for the keys that they name after a valid, resolved change.
@@ -33,9 +30,10 @@ impl ClusterState {
     pub fn check_rule_hazards(&self, changes: &[(String, String)]) -> Result<(), BadSetting> {
         let value = |name: &str| changes.iter().find(|it| it.0 == name).map(|it| &it.1);
         let number = |name: &str| value(name).and_then(|it| it.parse::<u32>().ok());
-        let version = self.cluster.map_or(CLUSTER_VERSION, |cluster| cluster.version);
+        let version = self.cluster.map_or(KNOWN_VERSION, |cluster| cluster.version);
         let new_version = number(CLUSTER_VERSION_NAME).unwrap_or(version);
-        let is_raise = version < COMPLETE_RULES_SINCE && new_version >= COMPLETE_RULES_SINCE;
+        let is_raise =
+            !allows(version, Feature::CompleteRules) && allows(new_version, Feature::CompleteRules);
         if !is_raise && value(RULES).is_none() {
             return Ok(());
         }

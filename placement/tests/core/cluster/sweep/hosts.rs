@@ -7,7 +7,7 @@ use quorate_placement::core::cluster::heat::KeyTraffic;
 use quorate_placement::core::cluster::policy::FULL_REGION_BYTES;
 use quorate_placement::core::cluster::report::{OrderRefusal, ReceivedReport, StoreStats};
 use quorate_placement::core::cluster::tree::RegionStatus;
-use quorate_placement::core::replicated::command::CLUSTER_VERSION;
+use quorate_proto::version::KNOWN_VERSION;
 use quorate_proto::{Region, RegionId, Role, StoreId};
 use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;
@@ -213,7 +213,7 @@ impl Run {
             pauses: host.pauses,
             snapshots_receiving: host.snapshots,
             split_bytes: FULL_REGION_BYTES,
-            known_version: CLUSTER_VERSION,
+            known_version: KNOWN_VERSION,
             ..StoreStats::default()
         };
         let (heard, unreachable) =
