@@ -17,19 +17,21 @@ async fn a_raise_to_the_floor_allows_a_rolling_upgrade() {
     let cluster = &mixed.cluster;
     // The package is installed before the restarts, so these are the new program's commands.
     let raise = format!("`quorate settings set cluster_version={FLOOR_VERSION}`");
-    let may_stop = format!("may-stop {} --wait 60", cluster.stores[0].address);
+    let may_stop = format!("may-stop {}", cluster.stores[0].address);
     let advises_raise = || {
-        let status = until("the cluster is healthy", TIMEOUT, || {
+        until("the cluster is healthy", TIMEOUT, || {
             let output = run_cli(cluster, "status");
-            if output.code == 0 { Ok(output) } else { Err(format!("{output:?}")) }
-        });
-        [status, run_cli(cluster, &may_stop).with_code(0)].map(|it| it.stdout.contains(&raise))
+            if output.code == 0 { Ok(output.stdout.contains(&raise)) } else { Err(output.stdout) }
+        })
     };
-    assert_eq!(advises_raise(), [true, true]);
+    assert!(advises_raise());
+    let refusal = run_cli(cluster, &may_stop).with_code(2).stdout;
+    assert!(refusal.contains(&raise), "{refusal}");
     assert_eq!(listed_version(|arguments| cluster.quorate(arguments)), mixed.version);
     run_cli(cluster, "backup create repo").assert_fails(1, &[&raise]);
     raise_version(FLOOR_VERSION, |arguments| cluster.quorate(arguments));
-    assert_eq!(advises_raise(), [false, false]);
+    assert!(!advises_raise());
+    run_cli(cluster, &format!("{may_stop} --wait 60")).with_code(0);
     roll(mixed).await;
 }
 

@@ -60,12 +60,15 @@ pub(crate) async fn check_stop(placement: &PlacementClient, name: &str) -> CliRe
         let is_last_poll = Instant::now() >= deadline;
         let waited_ms = started_at.elapsed().as_millis() as u64;
         let report = ClusterReport::fetch(placement).await?;
+        // The process would probably come back on this release, and could not serve.
+        if let Some(advice) = upgrade_advice(&report.status) {
+            return Ok(StopSafety::Unsafe(advice.to_string()));
+        }
         let store = match report.names().process(name, Intent::Operate)? {
             Subject::Store(store) => store,
             Subject::Member(id) => {
                 let member = report.status.members.iter().find(|it| it.id == id.0);
-                let safety = member_safety(&report, member.expect("names come from the report"));
-                return Ok(with_upgrade_advice(&report, safety));
+                return Ok(member_safety(&report, member.expect("names come from the report")));
             }
         };
         let lacks_new_heartbeat = |entry: &StoreStatus| {
@@ -75,10 +78,10 @@ pub(crate) async fn check_stop(placement: &PlacementClient, name: &str) -> CliRe
         };
         let safety = process_safety(&report, store);
         if matches!(safety, StopSafety::Unsafe(_)) {
-            return Ok(with_upgrade_advice(&report, safety));
+            return Ok(safety);
         }
         let Some(late) = report.status.stores.iter().find(|it| lacks_new_heartbeat(it)) else {
-            return Ok(with_upgrade_advice(&report, safety));
+            return Ok(safety);
         };
         if is_last_poll {
             let late = report.name_of(&health::store_id(late).to_string());
@@ -86,16 +89,6 @@ pub(crate) async fn check_stop(placement: &PlacementClient, name: &str) -> CliRe
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Adds to the reason what must happen before the process is restarted on this release.
-fn with_upgrade_advice(report: &ClusterReport, mut safety: StopSafety) -> StopSafety {
-    use StopSafety::{OnlyVoter, Safe, Unsafe};
-    if let Some(advice) = upgrade_advice(&report.status) {
-        let (Safe(reason) | OnlyVoter(reason) | Unsafe(reason)) = &mut safety;
-        *reason += &format!("; but {advice}");
-    }
-    safety
 }
 
 /// Decides for a store together with the placement member that runs in its process, if any.
