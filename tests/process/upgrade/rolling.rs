@@ -133,10 +133,13 @@ fn use_data_with_older_commands(cluster: &Cluster, prefix: &str) {
     stdout_of(format!("kv cas {prefix}/lock ada --absent"));
     run_older(cluster, &["kv", "cas", &format!("{prefix}/lock"), "bob", "--absent"]).with_code(4);
 
-    stdout_of(format!("backup create {prefix} --prefix {prefix}/"));
-    stdout_of(format!("backup restore {prefix} latest --into-prefix restored/"));
+    stdout_of(format!("backup create {prefix}"));
+    stdout_of(format!("backup restore {prefix} latest --into-prefix copy-{prefix}/"));
     for kind in ["", " --txn"] {
-        assert_eq!(stdout_of(format!("kv get restored/{prefix}/key/299{kind}")), "value 299\n");
+        assert_eq!(
+            stdout_of(format!("kv get copy-{prefix}/{prefix}/key/299{kind}")),
+            "value 299\n"
+        );
         stdout_of(format!("kv delete-range --prefix {prefix}/key/ --yes{kind}"));
         assert_eq!(stdout_of(format!("kv scan --prefix {prefix}/key/{kind}")), "");
     }
