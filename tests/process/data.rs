@@ -302,9 +302,11 @@ fn documented_metrics_and_endpoints_exist(cluster: &Cluster) {
     let (mut checked, mut problems) = (0, Vec::new());
     for extension in ["md", "sh"] {
         for (path, text) in workspace.texts(extension).unwrap() {
-            let missing = names::metrics(&text).into_iter().filter(|name| !known.contains(name));
+            // The changelog also names the metrics that a release removes.
+            let named = names::metrics(if path == "CHANGELOG.md" { "" } else { &text });
+            checked += named.len();
+            let missing = named.into_iter().filter(|name| !known.contains(name));
             problems.extend(missing.map(|name| format!("{path} names the metric {name}")));
-            checked += names::metrics(&text).len();
             let missing =
                 names::mentioned_endpoints(&text).into_iter().filter(|page| !is_page(&path, page));
             problems.extend(missing.map(|page| format!("{path} names the page {page}")));
