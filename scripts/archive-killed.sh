@@ -141,7 +141,7 @@ merge_and_kill_store() {
     await begin_merge "$source" "$target"
     kill_process store-3
     kill -CONT "${pids[store-2]}"
-    wait $merge
+    wait "$merge"
 }
 
 # Pauses store-2, and starts a merge of $1 into $2 as the process `merge`. The merge cannot commit
