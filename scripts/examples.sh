@@ -39,8 +39,8 @@ write_package() {
     mkdir -p src/bin tests examples
     cp "$1"/client/examples/*.rs examples
     rm examples/*_bench.rs
-    for page in README docs/client docs/transactions docs/change-feed; do
-        write_blocks "$1/$page.md" "$2"
+    for page in README.md docs/client.md docs/transactions.md docs/change-feed.md; do
+        write_blocks "$1/$page" "$2"
     done
     cp "$QUORATE_ROOT/Cargo.lock" .
     {
