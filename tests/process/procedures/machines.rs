@@ -28,6 +28,7 @@ const SERVICE_USER: u32 = 65_534;
 pub(super) struct Machines {
     /// Declared before `home`, so that the nodes are killed before their directories are removed.
     running: [Option<BackgroundCommand>; 4],
+    /// The directory of the program that each machine has installed.
     installed: [PathBuf; 4],
     first_port: u16,
     home: TempDir,
@@ -40,8 +41,10 @@ impl Machines {
         let (permit, home) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
         fs::set_permissions(&home, Permissions::from_mode(0o755)).unwrap();
         // The service's user may have no access to the checkout.
-        for (from, name) in [(first, "first"), (&program(), "quorate")] {
-            let (from, to) = (from.canonicalize().unwrap(), home.path().join(name));
+        for (from, name) in [(first, "first"), (&program(), "tested")] {
+            fs::create_dir(home.path().join(name)).unwrap();
+            let from = from.canonicalize().unwrap();
+            let to = home.path().join(name).join("quorate");
             if fs::hard_link(&from, &to).is_err() {
                 assert!(Command::new("cp").args([from, to]).status().unwrap().success());
             }
@@ -86,9 +89,9 @@ impl Machines {
         }
     }
 
-    /// Selects the program under test for a node's next start.
+    /// Selects the program under test for a machine's commands, and for its node's next start.
     pub(super) fn install(&mut self, host: usize) {
-        self.installed[host - 1] = self.path("quorate");
+        self.installed[host - 1] = self.path("tested");
     }
 
     /// Starts a node, and waits until it notifies its supervisor.
@@ -175,7 +178,8 @@ impl Machines {
         fs::set_permissions(&path, Permissions::from_mode(0o666)).unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let log = File::options().append(true).create(true).open(self.path(&format!("{host}.log")));
-        let mut command = isolated(Command::new(&self.installed[host - 1]), self.home.path());
+        let program = self.installed[host - 1].join("quorate");
+        let mut command = isolated(Command::new(program), self.home.path());
         command.args(["start", "--config", &format!("{host}.toml")]).args(flags);
         command.env("NOTIFY_SOCKET", &path).stdout(Stdio::null()).stderr(log.unwrap());
         if self.is_root() {
@@ -189,7 +193,8 @@ impl Machines {
     }
 
     fn run_on(&self, host: usize, line: &str) -> CommandOutput {
-        let path = format!("{}:{}", self.home.path().display(), std::env::var("PATH").unwrap());
+        let path =
+            format!("{}:{}", self.installed[host - 1].display(), std::env::var("PATH").unwrap());
         let mut command = isolated(Command::new("bash"), self.home.path());
         command.env("PATH", path).env("QUORATE_PLACEMENT", self.localize(host, "db1,db2,db3"));
         run_to_exit(command.args(["-c", &self.localize(host, line)]), &[line])
