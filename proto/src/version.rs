@@ -87,7 +87,8 @@ mod tests {
             table += &tables::row([&*features[0].0.since().to_string(), &summaries.join("; ")]);
         }
         let command = "scripts/cargo.sh test -p quorate-proto the_manual_lists_every_feature";
-        let (workspace, page) = (Workspace::open().unwrap(), "docs/upgrades.md");
+        let workspace = Workspace::open().unwrap();
+        let page = "docs/upgrades.md";
         tables::check_tables(&workspace, page, &[("versions", table)], command).unwrap();
     }
 }

@@ -84,7 +84,7 @@ type Shutdown = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// A running gRPC server: a sender that stops it from accepting connections, and its task.
 type Server = (watch::Sender<bool>, JoinHandle<Result<(), tonic::transport::Error>>);
 
-/// Runs a store until it is told to stop, then stops it gracefully. Blocks, and creates its own
+/// Runs a store until shutdown is requested, then stops it cleanly. Blocks, and creates its own
 /// runtime. `source` has the settings that can be changed at runtime.
 ///
 /// Calls `on_open` once the store has bound its addresses and locked its data directory. The future

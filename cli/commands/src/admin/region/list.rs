@@ -158,8 +158,10 @@ impl RegionListing {
     }
 
     fn row(&self, RegionInfo { region, leader }: &RegionInfo, format: Format) -> Vec<Value> {
-        let (range, size) = (&region.range, self.sizes.get(&region.id));
-        let (bytes, keys) = (size.map(|it| it.bytes), size.map(|it| it.keys));
+        let range = &region.range;
+        let size = self.sizes.get(&region.id);
+        let bytes = size.map(|it| it.bytes);
+        let keys = size.map(|it| it.keys);
         let ([start, end], bytes) = match format {
             Format::Table => (self.bounds.texts(range), json!(bytes.map(output::bytes))),
             Format::Plain | Format::Json => {
